@@ -90,9 +90,9 @@ pub mod storage;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod telemetry;
 
+mod input;
 mod net;
 mod os;
-mod typed;
 
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub use self::{

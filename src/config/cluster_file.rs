@@ -18,7 +18,7 @@ use super::keys::keys_and_defaults::SettingKind;
 use super::keys::value_types::Raw;
 use super::sources::near_toml::repaired;
 use super::values::Secret;
-use crate::typed::{address, encoding, words};
+use crate::input::{address, encoding, words};
 
 const NEWER_KEY: &str = "#:";
 const KEYS: [&str; 12] = [

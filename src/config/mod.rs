@@ -50,9 +50,9 @@ pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
 pub use self::sources::fragments::{ConfigProblem, Origin};
 
-pub use crate::typed::address::is_address;
-pub use crate::typed::invisible::Invisible;
-pub use crate::typed::path::visible_path;
+pub use crate::input::address::is_address;
+pub use crate::input::invisible::Invisible;
+pub use crate::input::path::visible_path;
 
 pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Doubt;

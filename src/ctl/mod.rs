@@ -38,10 +38,10 @@ pub use self::machine::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper
 use self::machine::{join, renew, repair, rollback, rotate, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
+use crate::input::address::of_peer as parse_address;
+use crate::input::{quantity, standard_stream};
 use crate::os::system_resources;
 use crate::telemetry;
-use crate::typed::address::of_peer as parse_address;
-use crate::typed::{quantity, standard_stream};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///

@@ -16,8 +16,8 @@ use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 use crate::fs::{durable, shell_quote};
+use crate::input::encoding;
 use crate::os::exit::Exit;
-use crate::typed::encoding;
 
 /// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
 /// expiry, so the warnings appear only if the automatic renewal has failed.

@@ -6,7 +6,7 @@ use clap::Parser;
 use clap::builder::TypedValueParser as _;
 
 use crate::config::visible_path;
-use crate::typed::standard_stream;
+use crate::input::standard_stream;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///

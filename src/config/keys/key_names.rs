@@ -3,8 +3,8 @@
 use super::keys_and_defaults::{ANY_ID, ENV_JOINER, ENV_PREFIX, FILE_SUFFIX, KEYS, Key};
 use super::legacy_keys::{LEGACY_KEYS, LegacyKey};
 use super::value_types::{SettingKind, closest};
-use crate::typed::invisible::Invisible;
-use crate::typed::words;
+use crate::input::invisible::Invisible;
+use crate::input::words;
 
 /// The result of looking up a path.
 pub(crate) enum KeyLookup {

@@ -5,7 +5,7 @@
 
 use super::keys_and_defaults::ENV_PREFIX;
 use crate::fs::names::{RAFT_LOG, STATE_MACHINE_REDB, STATE_MACHINE_SQLITE};
-use crate::typed::words;
+use crate::input::words;
 
 /// One setting of the legacy release.
 #[derive(Debug)]

@@ -8,9 +8,9 @@ use std::time::Duration;
 use figment::value::Value;
 
 use crate::config::values::{MAX_TOKEN, MIN_DISTINCT_CHARS, MIN_SECRET, MIN_TOKEN};
-use crate::typed::path::{self, TypedPath};
-use crate::typed::words::{self, Misread};
-use crate::typed::{address, quantity, secret};
+use crate::input::path::{self, InputPath};
+use crate::input::words::{self, ParseError};
+use crate::input::{address, quantity, secret};
 
 /// How many characters of an invalid value a message shows: enough to recognise it.
 const MAX_SHOWN_CHARS: usize = 80;
@@ -90,12 +90,12 @@ pub(crate) enum Doubt {
 
 impl Raw<'_> {
     /// The value as text, whatever its type, without blanks, quotes and comment.
-    fn bare(&self) -> Result<String, Misread> {
+    fn bare(&self) -> Result<String, ParseError> {
         match self {
             Self::Toml(toml_edit::Value::Integer(number)) => Ok(number.value().to_string()),
             Self::Toml(toml_edit::Value::Boolean(truth)) => Ok(truth.value().to_string()),
             Self::Float(text) => Ok((*text).to_owned()),
-            _ => Ok(words::bare(self.text().ok_or(Misread::Invalid)?).to_owned()),
+            _ => Ok(words::bare(self.text().ok_or(ParseError::Invalid)?).to_owned()),
         }
     }
 
@@ -132,13 +132,13 @@ impl fmt::Display for Raw<'_> {
 
 impl SettingKind {
     /// Reads a value of this kind. An integer with a `unit` is a duration.
-    pub(crate) fn read(&self, raw: Raw<'_>, unit: Option<Duration>) -> Result<Reading, Misread> {
-        let whole_text = || raw.text().ok_or(Misread::Invalid);
+    pub(crate) fn read(&self, raw: Raw<'_>, unit: Option<Duration>) -> Result<Reading, ParseError> {
+        let whole_text = || raw.text().ok_or(ParseError::Invalid);
         let bare = raw.bare()?;
         let word = || words::visible(&bare);
         let within = |range: &RangeInclusive<u64>, n| match range.contains(&n) {
             true => Ok(Value::from(n)),
-            false => Err(Misread::Invalid),
+            false => Err(ParseError::Invalid),
         };
         let value = match (self, unit) {
             (Self::Path, _) => return read_path(whole_text()?),
@@ -156,15 +156,15 @@ impl SettingKind {
             // A filter may have white space between its parts, and refuses other invisible
             // characters itself.
             (Self::Filter, _) if crate::config::log_filter::parse(&bare).is_ok() => bare.into(),
-            (Self::Filter | Self::Members | Self::Record, _) => return Err(Misread::Invalid),
+            (Self::Filter | Self::Members | Self::Record, _) => return Err(ParseError::Invalid),
         };
         Ok(Reading { value, doubt: None })
     }
 
     /// Quotes may be part of a secret. They are in a string of TOML. They stay in the cluster's
     /// secret too, because nodes of release 0.2.0 keep them, and would refuse this node.
-    fn read_secret(&self, raw: Raw<'_>) -> Result<Reading, Misread> {
-        let literal = words::trim(raw.text().ok_or(Misread::Invalid)?);
+    fn read_secret(&self, raw: Raw<'_>) -> Result<Reading, ParseError> {
+        let literal = words::trim(raw.text().ok_or(ParseError::Invalid)?);
         let bare = words::bare(literal);
         let candidates = match (self, raw) {
             (Self::Token, Raw::Text(_)) => [bare, literal],
@@ -178,7 +178,7 @@ impl SettingKind {
         let cause = secret::doubt(bare).map(str::to_owned);
         let Some(text) = candidates.into_iter().find(is_valid) else {
             words::visible(bare)?;
-            return Err(cause.map_or(Misread::Invalid, Misread::Because));
+            return Err(cause.map_or(ParseError::Invalid, ParseError::Because));
         };
         let quotes = (text != bare).then(|| "has quotes around it".to_owned());
         let warning = |cause| Doubt::Warning(format!("{cause}, and is itself the secret"));
@@ -232,24 +232,26 @@ impl SettingKind {
     }
 }
 
-fn choice(word: &str, names: &[&'static str]) -> Result<&'static str, Misread> {
+fn choice(word: &str, names: &[&'static str]) -> Result<&'static str, ParseError> {
     let word = words::name(word);
     let is_meant = |name: &&str| *name == word || SYNONYMS.contains(&(&word, name));
     let name = names.iter().copied().find(is_meant);
-    name.ok_or(Misread::Invalid)
+    name.ok_or(ParseError::Invalid)
 }
 
-fn read_path(text: &str) -> Result<Reading, Misread> {
+fn read_path(text: &str) -> Result<Reading, ParseError> {
     let (path, doubt) = match path::read(text) {
-        TypedPath::Meant(path) => (path, None),
-        TypedPath::InUse(path, cause) => {
+        InputPath::Meant(path) => (path, None),
+        InputPath::InUse(path, cause) => {
             let warning = format!("{cause}, but exists under this very name, and is used so");
             (path, Some(Doubt::Warning(warning)))
         }
-        TypedPath::Unclear(Misread::Because(cause)) => (text.into(), Some(Doubt::Refusal(cause))),
-        TypedPath::Unclear(misread) => return Err(misread),
+        InputPath::Unclear(ParseError::Because(cause)) => {
+            (text.into(), Some(Doubt::Refusal(cause)))
+        }
+        InputPath::Unclear(parse_error) => return Err(parse_error),
     };
-    let value = path.to_str().ok_or(Misread::Invalid)?.into();
+    let value = path.to_str().ok_or(ParseError::Invalid)?.into();
     Ok(Reading { value, doubt })
 }
 

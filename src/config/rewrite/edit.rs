@@ -18,7 +18,7 @@ use super::{Migrated, RewriteFailure};
 use crate::config::sources::fragments::{ConfigSource, Origin, RECORD_KEYS};
 use crate::config::sources::legacy;
 use crate::config::values::Backend;
-use crate::typed::words;
+use crate::input::words;
 
 const CLUSTER: &str = "cluster";
 const BACKEND: &str = "storage_backend";

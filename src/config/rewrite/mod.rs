@@ -22,8 +22,8 @@ use super::sources::near_toml::repaired;
 use super::values::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
+use crate::input::encoding::decode;
 use crate::os::seccomp;
-use crate::typed::encoding::decode;
 
 mod edit;
 mod named_data_dir;

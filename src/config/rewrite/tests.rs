@@ -312,7 +312,7 @@ fn a_failure_says_what_to_write_by_hand() {
 
 #[test]
 fn the_encoding_of_the_file_is_kept() {
-    use crate::typed::encoding::Encoding::{CodePage, Utf16Be, Utf16Le};
+    use crate::input::encoding::Encoding::{CodePage, Utf16Be, Utf16Le};
     for (encoding, start) in [
         (Utf16Le, "\u{feff}# é\n"),
         (Utf16Be, "\u{feff}"),

@@ -10,8 +10,8 @@ use super::fragments::{ConfigSource, Fragment, NOT_UNICODE, Origin, toml_path};
 use crate::config::clients::{TABLE, WITHOUT_TOKEN};
 use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, Key};
 use crate::config::keys::value_types::{Doubt, Raw, SettingKind};
-use crate::typed::invisible::Invisible;
-use crate::typed::words;
+use crate::input::invisible::Invisible;
+use crate::input::words;
 
 const VARIABLES: &str = "aspen_http__clients__";
 /// A name goes into log lines and labels.

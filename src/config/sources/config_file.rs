@@ -11,8 +11,8 @@ use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::{legacy, near_toml};
 use crate::config::ConfigError;
 use crate::fs::durable;
-use crate::typed::encoding::{self, Encoding};
-use crate::typed::{path, standard_stream, words};
+use crate::input::encoding::{self, Encoding};
+use crate::input::{path, standard_stream, words};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";

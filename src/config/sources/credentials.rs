@@ -13,7 +13,7 @@ use crate::config::keys::keys_and_defaults::KEYS;
 use crate::config::keys::value_types::Raw;
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
-use crate::typed::secret;
+use crate::input::secret;
 
 /// The directories from which systemd loads the units' credentials. Only root can read them there.
 pub(crate) const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];

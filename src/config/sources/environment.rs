@@ -7,7 +7,7 @@ use super::foreign_variables::{is_config_variable, is_ours, is_service_link};
 use super::fragments::{ConfigSource, NOT_UNICODE, Origin};
 use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, KEYS};
 use crate::config::keys::{key_names, legacy_keys};
-use crate::typed::invisible::is_invisible;
+use crate::input::invisible::is_invisible;
 
 /// The only variable of Aspen's configuration that other Rust programs read as well.
 const RUST_LOG: &str = "RUST_LOG";

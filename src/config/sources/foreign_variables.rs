@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use crate::config::keys::key_names::env_path;
 use crate::config::keys::keys_and_defaults::ENV_PREFIX;
 use crate::fs::durable;
-use crate::typed::words;
+use crate::input::words;
 
 /// The variable that names the configuration file.
 pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";

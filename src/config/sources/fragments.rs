@@ -15,7 +15,7 @@ use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
 use crate::config::keys::value_types::{Doubt, Raw, Reading, SettingKind};
 use crate::config::legacy::LegacySettings;
-use crate::typed::words::{self, Misread};
+use crate::input::words::{self, ParseError};
 
 /// The path of the table of members. One environment variable can set the whole table.
 const MEMBERS: &str = "cluster.initial_members";
@@ -112,7 +112,7 @@ impl Fragment {
         };
         let found = Raw::Text(self.value.as_str()?).to_string();
         let expected = "the path written out. If this is its real name, create it first";
-        let message = Misread::Because(cause.clone()).message(&found, expected);
+        let message = ParseError::Because(cause.clone()).message(&found, expected);
         Some(problem(&self.origin, Some(self.path.clone()), message))
     }
 }
@@ -311,7 +311,7 @@ impl ConfigSource {
         raw: Raw<'_>,
         origin: Origin,
     ) -> Option<Fragment> {
-        let misread = match kind.read(raw, key.unit()) {
+        let parse_error = match kind.read(raw, key.unit()) {
             Ok(Reading { value, doubt }) => {
                 return Some(Fragment {
                     key,
@@ -322,13 +322,13 @@ impl ConfigSource {
                     is_legacy: false,
                 });
             }
-            Err(misread) => misread,
+            Err(parse_error) => parse_error,
         };
         let found = match key.secret {
             true => "a value that is not shown".into(),
             false => raw.to_string(),
         };
-        let mut message = misread.message(&found, &kind.expected());
+        let mut message = parse_error.message(&found, &kind.expected());
         if let Some(meant) = kind.suggestion(raw) {
             message.push_str(&format!("; did you mean \"{meant}\"?"));
         }

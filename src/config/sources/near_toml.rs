@@ -3,7 +3,7 @@
 
 use toml_edit::{Document, Value};
 
-use crate::typed::words;
+use crate::input::words;
 
 /// The file is parsed again after each line, so their number needs a limit.
 const MAX_REPAIRS: usize = 1000;

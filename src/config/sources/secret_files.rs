@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::fragments::{ConfigSource, Origin};
 use crate::config::keys::keys_and_defaults::FILE_SUFFIX;
 use crate::config::keys::value_types::Raw;
-use crate::typed::secret;
+use crate::input::secret;
 
 /// Who reads the configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Values and files as people type and save them mean the same as their clean form.
 
 use super::*;
-use crate::typed::encoding::Encoding;
+use crate::input::encoding::Encoding;
 
 const TOKEN: &str = "0123456789abcdef";
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";

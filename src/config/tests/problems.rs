@@ -473,7 +473,7 @@ proptest! {
                 prop_assert!(problems.iter().all(|p| p.place == place));
             }
             other => {
-                let is_empty = crate::typed::words::unquoted(&value.to_string_lossy()).is_empty();
+                let is_empty = crate::input::words::unquoted(&value.to_string_lossy()).is_empty();
                 prop_assert!(is_empty || name == "ASPEN_CONFIG", "{other:?}");
             }
         }

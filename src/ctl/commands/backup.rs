@@ -33,8 +33,8 @@ use crate::format::sqlite;
 use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::temporary_file::{self, TemporaryFile};
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
+use crate::input::standard_stream;
 use crate::statefile::reader::Source;
-use crate::typed::standard_stream;
 
 /// The prefix of the names of backups in a directory.
 const PREFIX: &str = "aspen-";

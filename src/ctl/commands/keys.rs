@@ -18,8 +18,8 @@ use crate::format::limits::{self, MAX_VALUE_BYTES};
 use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
 use crate::format::wire::api::responses::{BatchDone, KeyValue, Removed, Written};
+use crate::input::{quantity, standard_stream};
 use crate::telemetry::{self, Chain};
-use crate::typed::{quantity, standard_stream};
 
 /// The number of keys in one batch of an import. The API's limit is a little higher.
 pub(super) const KEYS_PER_REQUEST: usize = 1000;

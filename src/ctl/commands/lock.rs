@@ -20,8 +20,8 @@ use crate::ctl::connection::client::{Client, HttpRequest, failed_write};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::wire::api::responses::KeyValue;
+use crate::input::quantity;
 use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
-use crate::typed::quantity;
 
 /// The part of the TTL without a renewal after which the command gets SIGKILL. It gets SIGTERM at
 /// [`LOST_AT`].

@@ -31,6 +31,7 @@ use crate::format::{Kind, rfc3339};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
+use crate::input::standard_stream;
 use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
@@ -41,7 +42,6 @@ use crate::migration::summary::DataSummary;
 use crate::os::own_unit;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
-use crate::typed::standard_stream;
 
 /// The default of `cluster.peer_listen`.
 pub(crate) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";

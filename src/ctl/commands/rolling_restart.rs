@@ -41,7 +41,7 @@ pub(crate) struct RollingOptions {
     #[arg(long)]
     dry_run: bool,
     /// Seconds to wait for each step: until a node may restart, hands leadership over, or is back
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = crate::typed::quantity::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = crate::input::quantity::seconds)]
     timeout: u64,
 }
 

@@ -13,11 +13,11 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::responses::KeyValue;
+use crate::input::standard_stream;
 use crate::migration::planner::messages::corruption;
 use crate::raft::Salvage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};
-use crate::typed::standard_stream;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]

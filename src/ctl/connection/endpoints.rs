@@ -16,8 +16,8 @@ use crate::config::settings::Secret;
 use crate::config::{self, ConfigError};
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
-use crate::typed::address;
-use crate::typed::words::{self, Misread};
+use crate::input::address;
+use crate::input::words::{self, ParseError};
 
 /// The nodes to ask, and what is needed for that.
 #[derive(Default)]
@@ -72,9 +72,9 @@ impl Endpoints {
             // An empty option is an error: it must not select the node on this machine.
             named.resize(named.len().max(1), "");
             for endpoint in named {
-                let url = url_of(endpoint, connection).map_err(|misread| {
+                let url = url_of(endpoint, connection).map_err(|parse_error| {
                     let expected = "the URL of a node, such as http://10.0.0.1:8080";
-                    CtlError::Usage(misread.message(&format!("{endpoint:?}"), expected))
+                    CtlError::Usage(parse_error.message(&format!("{endpoint:?}"), expected))
                 })?;
                 found.urls.push(url);
             }
@@ -110,7 +110,7 @@ fn named_lists(connection: &ConnectionOptions) -> Vec<String> {
 
 /// Completes an endpoint without a scheme. A token does not leave the machine unencrypted unless
 /// the URL says so.
-fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, Misread> {
+fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, ParseError> {
     let endpoint = words::visible(endpoint)?;
     let url = match endpoint.split_once("://") {
         Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
@@ -124,7 +124,9 @@ fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, Misr
         }
     };
     let url = url.trim_end_matches('/');
-    is_url(url).then(|| url.to_owned()).ok_or(Misread::Invalid)
+    is_url(url)
+        .then(|| url.to_owned())
+        .ok_or(ParseError::Invalid)
 }
 
 /// All `--endpoint` options of the command line. If there are some on both sides of the command,

@@ -30,9 +30,9 @@ use x509_cert::der::Decode as _;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::rfc3339;
+use crate::input::encoding;
+use crate::input::standard_stream::or_standard_input;
 use crate::net::certificate;
-use crate::typed::encoding;
-use crate::typed::standard_stream::or_standard_input;
 
 /// Which certificates `aspenctl` accepts.
 #[derive(Clone, Debug)]

@@ -9,8 +9,8 @@ use crate::config::sections::HttpSection;
 use crate::config::settings::Secret;
 use crate::config::{self, Invisible};
 use crate::ctl::error::CtlError;
-use crate::typed::standard_stream::{self, or_standard_input};
-use crate::typed::{secret, words};
+use crate::input::standard_stream::{self, or_standard_input};
+use crate::input::{secret, words};
 
 /// Reads the variables of the node on this machine.
 pub(crate) type ReadEnvironment = fn() -> Vec<(OsString, OsString)>;

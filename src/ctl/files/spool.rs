@@ -14,8 +14,8 @@ use crate::ctl::error::CtlError;
 use crate::ctl::progress;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
+use crate::input::standard_stream;
 use crate::telemetry::Chain;
-use crate::typed::standard_stream;
 
 /// Standard input, a named pipe, or a descriptor such as the shell's `<(...)`.
 pub(crate) struct InputStream {

@@ -7,7 +7,7 @@ use crate::config::keys::key_names;
 use crate::config::keys::legacy_keys::{self, LEGACY_KEYS, Mapping};
 use crate::config::keys::value_types::{Raw, closest, split_leaf};
 use crate::config::sources::fragments::{ConfigSource, toml_path};
-use crate::typed::words;
+use crate::input::words;
 
 /// The key that the legacy release required at the top of its file.
 const MARK: &str = "node_id";

@@ -13,7 +13,7 @@ use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::legacy_keys::{LegacyKey, Mapping};
 use crate::config::keys::value_types::{Raw, SettingKind};
 use crate::config::legacy::NamedFile;
-use crate::typed::words;
+use crate::input::words;
 
 pub(crate) mod file;
 mod flags;
@@ -45,8 +45,8 @@ impl ConfigSource {
                     path: path.value.as_str().unwrap_or_default().into(),
                     named_by,
                 }),
-                Err(misread) => {
-                    let message = misread.message(&raw.to_string(), "a path");
+                Err(parse_error) => {
+                    let message = parse_error.message(&raw.to_string(), "a path");
                     self.refuse(&origin, Some(key.path.into()), message);
                 }
             },

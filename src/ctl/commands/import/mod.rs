@@ -36,7 +36,7 @@ use crate::ctl::files::compressed;
 use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
 use crate::format::limits::InvalidWrite;
-use crate::typed::standard_stream;
+use crate::input::standard_stream;
 
 /// How much of a file is read to tell whether it is like an export.
 const SAMPLE_BYTES: usize = 1 << 20;

@@ -11,7 +11,7 @@ use serde_json::error::Category;
 
 use crate::ctl::commands::keys::parse_ttl;
 use crate::ctl::error::CtlError;
-use crate::typed::encoding::as_utf8;
+use crate::input::encoding::as_utf8;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
 const WITHOUT_KVS: &str = "etcd has counted or watched keys here, and not listed them; import the \

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::typed::encoding::Encoding;
+use crate::input::encoding::Encoding;
 
 /// The pairs as `key=value`, and all that is said about `file`.
 fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {

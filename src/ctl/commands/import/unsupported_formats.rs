@@ -2,7 +2,7 @@
 //! bytes, made only after the file has failed to parse.
 
 use crate::format::redb::header;
-use crate::typed::encoding;
+use crate::input::encoding;
 
 /// How much of a file is looked at.
 pub(super) const START_BYTES: u64 = 1024;

@@ -87,7 +87,7 @@ pub(in crate::ctl::machine) enum FoundCertificate {
 
 pub(in crate::ctl::machine) fn examine(path: &Path) -> FoundCertificate {
     let text = read_text(path).unwrap_or_default();
-    let Ok(der) = CertificateDer::from_pem_slice(&crate::typed::encoding::pem(text.as_bytes()))
+    let Ok(der) = CertificateDer::from_pem_slice(&crate::input::encoding::pem(text.as_bytes()))
     else {
         return FoundCertificate::Missing;
     };

@@ -18,8 +18,8 @@ use crate::ctl::machine::MAX_TEXT_BYTES;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::fs::durable;
+use crate::input::secret;
 use crate::raft::PeerTls;
-use crate::typed::secret;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 

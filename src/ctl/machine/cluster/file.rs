@@ -25,7 +25,7 @@ use crate::ctl::machine::service::PackagedService;
 use crate::ctl::output;
 use crate::fs::names::with_suffix;
 use crate::fs::{durable, shell_quote};
-use crate::typed::{address, standard_stream, words};
+use crate::input::{address, standard_stream, words};
 
 const PEER_PORT: u16 = 7000;
 /// A file of the most members is far shorter. A device or a database that is named by mistake is not.

@@ -40,9 +40,9 @@ use crate::ctl::commands::restore::join_command;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::input::words;
 use crate::migration::planner::messages::missing_state::bootstrap_blocker;
 use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
-use crate::typed::words;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]

@@ -25,10 +25,10 @@ use crate::ctl::error::CtlError;
 use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::input::standard_stream;
 use crate::migration::planner::messages::corruption::has_legacy_data;
 use crate::migration::summary::DataSummary;
 use crate::raft::Loss;
-use crate::typed::standard_stream;
 
 /// Options of `aspenctl repair`.
 #[derive(Args, Debug)]

@@ -40,12 +40,12 @@ use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::responses::Member;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::input::standard_stream;
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::migration::planner::messages::commands::restore_in;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, Source};
-use crate::typed::standard_stream;
 
 pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
     let RestoreOptions { from, consent, .. } = options;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::words::{Misread, bare, trim};
+use super::words::{ParseError, bare, trim};
 
 const SECOND: u64 = 1000;
 /// The names of each unit of time, in the singular, and its milliseconds.
@@ -16,7 +16,7 @@ const TIME_UNITS: [(&[&str], u64); 6] = [
 ];
 
 /// A whole number: `1024`, `1_024`, `1,024` or `1024.0`.
-pub(crate) fn integer(text: &str) -> Result<u64, Misread> {
+pub(crate) fn integer(text: &str) -> Result<u64, ParseError> {
     let mut groups = text.split(',');
     let is_grouped = groups.next().is_some_and(|first| !first.starts_with('0'))
         && groups.all(|group| group.len() == 3);
@@ -26,12 +26,12 @@ pub(crate) fn integer(text: &str) -> Result<u64, Misread> {
     };
     match times(&number, 1)? {
         (whole, true) => Ok(whole),
-        (_, false) => Err(Misread::Invalid),
+        (_, false) => Err(ParseError::Invalid),
     }
 }
 
 /// Bytes. `MB` is 1000 times 1000; `MiB` is 1024 times 1024, and so is `M`, as in systemd.
-pub(crate) fn size(text: &str) -> Result<u64, Misread> {
+pub(crate) fn size(text: &str) -> Result<u64, ParseError> {
     let (number, unit) = split_number(text);
     let unit = unit.to_ascii_lowercase();
     if ["", "b", "byte", "bytes"].contains(&unit.as_str()) {
@@ -42,13 +42,13 @@ pub(crate) fn size(text: &str) -> Result<u64, Misread> {
     let factor = match found {
         Some(("b", power)) => 1000_u64.pow(power),
         Some(("" | "i" | "ib", power)) => 1024_u64.pow(power),
-        _ => return Err(Misread::Invalid),
+        _ => return Err(ParseError::Invalid),
     };
     Ok(times(number, factor)?.0)
 }
 
 /// How often `unit` fits into a time such as `1.5s` or `1h 30min`. A bare number counts `unit`.
-pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, Misread> {
+pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, ParseError> {
     if split_number(text).1.is_empty() {
         return integer(text);
     }
@@ -62,8 +62,10 @@ pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, Misread> {
         rest = trim(after);
     }
     match total.as_millis().is_multiple_of(unit.as_millis()) {
-        true => u64::try_from(total.as_millis() / unit.as_millis()).or(Err(Misread::Invalid)),
-        false => Err(Misread::Because(format!("is not a multiple of {unit:?}"))),
+        true => u64::try_from(total.as_millis() / unit.as_millis()).or(Err(ParseError::Invalid)),
+        false => Err(ParseError::Because(format!(
+            "is not a multiple of {unit:?}"
+        ))),
     }
 }
 
@@ -71,17 +73,17 @@ pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, Misread> {
 pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     let expected = "seconds, or a time such as 90s or 5min";
     duration(bare(text), Duration::from_secs(1))
-        .map_err(|misread| misread.message(&format!("{text:?}"), expected))
+        .map_err(|parse_error| parse_error.message(&format!("{text:?}"), expected))
 }
 
-fn time_unit(name: &str) -> Result<u64, Misread> {
+fn time_unit(name: &str) -> Result<u64, ParseError> {
     if name == "M" {
-        return Err(Misread::because("may mean minutes or months"));
+        return Err(ParseError::because("may mean minutes or months"));
     }
     let name = name.to_ascii_lowercase();
     let find = |name: &str| TIME_UNITS.iter().find(|(names, _)| names.contains(&name));
     let unit = find(&name).or_else(|| find(name.strip_suffix('s')?));
-    unit.map(|(_, length)| *length).ok_or(Misread::Invalid)
+    unit.map(|(_, length)| *length).ok_or(ParseError::Invalid)
 }
 
 /// The number at the start of `text`, and what follows it.
@@ -92,22 +94,22 @@ fn split_number(text: &str) -> (&str, &str) {
 }
 
 /// A decimal number times `factor`, rounded down, and whether that is exact.
-fn times(number: &str, factor: u64) -> Result<(u64, bool), Misread> {
+fn times(number: &str, factor: u64) -> Result<(u64, bool), ParseError> {
     let number = number.replace('_', "");
     let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((&number, ""));
     let digits: u64 = [whole, fraction]
         .concat()
         .parse()
-        .or(Err(Misread::Invalid))?;
+        .or(Err(ParseError::Invalid))?;
     if fraction.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0') {
         let cause = "may have a decimal point or a separator of thousands";
-        return Err(Misread::because(cause));
+        return Err(ParseError::because(cause));
     }
     let places = u32::try_from(fraction.len()).ok();
     let divisor = places.and_then(|places| 10_u128.checked_pow(places));
-    let divisor = divisor.ok_or(Misread::Invalid)?;
+    let divisor = divisor.ok_or(ParseError::Invalid)?;
     let product = u128::from(digits) * u128::from(factor);
-    let rounded = u64::try_from(product / divisor).or(Err(Misread::Invalid))?;
+    let rounded = u64::try_from(product / divisor).or(Err(ParseError::Invalid))?;
     Ok((rounded, product.is_multiple_of(divisor)))
 }
 

@@ -2,54 +2,55 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use super::words::{Misread, bare, visible};
+use super::words::{ParseError, bare, visible};
 
 /// The port of the API, unless it is configured.
 const API_PORT: u16 = 8080;
 
 /// An IP address and a port. `localhost` is loopback; no host, or `*`, is every address of IPv4.
-pub(crate) fn to_listen_on(text: &str) -> Result<SocketAddr, Misread> {
+pub(crate) fn to_listen_on(text: &str) -> Result<SocketAddr, ParseError> {
     // Not `https://`: it would promise TLS, which other keys turn on.
     let text = without_scheme(text, &["http", "tcp"]);
     if text.parse::<u16>().is_ok() {
         let cause = "does not say whether it is for this machine alone or for all";
-        return Err(Misread::because(cause));
+        return Err(ParseError::because(cause));
     }
-    let (host, port) = text.rsplit_once(':').ok_or(Misread::Invalid)?;
+    let (host, port) = text.rsplit_once(':').ok_or(ParseError::Invalid)?;
     let address = match host.to_ascii_lowercase().as_str() {
         "localhost" => format!("{}:{port}", Ipv4Addr::LOCALHOST),
         "" | "*" => format!("{}:{port}", Ipv4Addr::UNSPECIFIED),
         _ => text.to_owned(),
     };
-    address.parse().or(Err(Misread::Invalid))
+    address.parse().or(Err(ParseError::Invalid))
 }
 
 /// The `HOST:PORT` of a node, which may be written as a URL.
-pub(crate) fn to_connect_to(text: &str) -> Result<&str, Misread> {
+pub(crate) fn to_connect_to(text: &str) -> Result<&str, ParseError> {
     let address = without_scheme(text, &["http", "https", "tcp"]);
     is_address(address)
         .then_some(address)
-        .ok_or(Misread::Invalid)
+        .ok_or(ParseError::Invalid)
 }
 
 /// Parses the address of a node on the command line.
 pub(crate) fn of_peer(text: &str) -> Result<String, String> {
     let expected = "a host and a port that other nodes reach, such as 10.0.0.1:7000";
     let address = visible(bare(text)).and_then(to_connect_to);
-    let address = address.map_err(|misread| misread.message(&format!("{text:?}"), expected))?;
+    let address =
+        address.map_err(|parse_error| parse_error.message(&format!("{text:?}"), expected))?;
     Ok(address.to_owned())
 }
 
 /// The `HOST:PORT` of an API that is named by its host, its port or both, and whether the host is
 /// this machine.
-pub(crate) fn of_api(text: &str) -> Result<(String, bool), Misread> {
+pub(crate) fn of_api(text: &str) -> Result<(String, bool), ParseError> {
     let text = text.trim_end_matches('/');
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !text.ends_with(']') => (host, port.parse()),
         _ if text.bytes().all(|byte| byte.is_ascii_digit()) => ("", text.parse()),
         _ => (text, Ok(API_PORT)),
     };
-    let port: u16 = port.or(Err(Misread::Invalid))?;
+    let port: u16 = port.or(Err(ParseError::Invalid))?;
     let local = Ipv4Addr::LOCALHOST.to_string();
     let is_local = ["", "0.0.0.0"].contains(&host);
     let address = format!("{}:{port}", if is_local { &local } else { host });

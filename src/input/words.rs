@@ -9,14 +9,14 @@ pub(super) const QUOTES: [(char, char); 5] =
 
 /// Why a text is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Misread {
+pub(crate) enum ParseError {
     /// A description of the valid values says all.
     Invalid,
     /// A clause that follows "which" in a message.
     Because(String),
 }
 
-impl Misread {
+impl ParseError {
     pub(super) fn because(cause: &str) -> Self {
         Self::Because(cause.to_owned())
     }
@@ -53,9 +53,9 @@ pub(crate) fn unquoted(text: &str) -> &str {
 }
 
 /// Refuses an invisible character, which nobody could find in a message about something else.
-pub(crate) fn visible(text: &str) -> Result<&str, Misread> {
+pub(crate) fn visible(text: &str) -> Result<&str, ParseError> {
     match Invisible::find(text) {
-        Some(invisible) => Err(Misread::Because(invisible.to_string())),
+        Some(invisible) => Err(ParseError::Because(invisible.to_string())),
         None => Ok(text),
     }
 }
@@ -71,11 +71,11 @@ pub(crate) fn name(text: &str) -> String {
 }
 
 /// A truth value in the words of TOML, YAML, Python or systemd.
-pub(crate) fn boolean(text: &str) -> Result<bool, Misread> {
+pub(crate) fn boolean(text: &str) -> Result<bool, ParseError> {
     match name(text).as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
-        _ => Err(Misread::Invalid),
+        _ => Err(ParseError::Invalid),
     }
 }
 

@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
-use super::words::{self, Misread, QUOTES};
+use super::words::{self, ParseError, QUOTES};
 
 /// What the text of a path stands for.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum TypedPath {
+pub(crate) enum InputPath {
     Meant(PathBuf),
     /// The path looks like a mistake, but exists. The text is a clause that follows "which".
     InUse(PathBuf, String),
     /// The path looks like a mistake, for this cause.
-    Unclear(Misread),
+    Unclear(ParseError),
 }
 
 /// Reads a path: trims it, removes one pair of quotes, and expands `~/`.
-pub(crate) fn read(text: &str) -> TypedPath {
+pub(crate) fn read(text: &str) -> InputPath {
     let inside = words::unquoted(text);
     let mut meant = PathBuf::from(inside);
     if let Ok(rest) = Path::new(inside).strip_prefix("~")
@@ -30,22 +30,22 @@ pub(crate) fn read(text: &str) -> TypedPath {
         meant = home.join(rest);
     }
     if meant.as_os_str() != text && holds_something(Path::new(text)) {
-        return TypedPath::InUse(text.into(), format!("probably means {meant:?}"));
+        return InputPath::InUse(text.into(), format!("probably means {meant:?}"));
     }
     match flaw(inside).filter(|_| !inside.is_empty()) {
-        None if inside.is_empty() => TypedPath::Unclear(Misread::Invalid),
+        None if inside.is_empty() => InputPath::Unclear(ParseError::Invalid),
         None if meant.starts_with("~") => {
-            TypedPath::Unclear(Misread::because("begins with ~, but $HOME is not set"))
+            InputPath::Unclear(ParseError::because("begins with ~, but $HOME is not set"))
         }
-        None => TypedPath::Meant(meant),
-        Some(cause) if flaw(&part_to_create(&meant)).is_none() => TypedPath::InUse(meant, cause),
-        Some(cause) => TypedPath::Unclear(Misread::Because(cause)),
+        None => InputPath::Meant(meant),
+        Some(cause) if flaw(&part_to_create(&meant)).is_none() => InputPath::InUse(meant, cause),
+        Some(cause) => InputPath::Unclear(ParseError::Because(cause)),
     }
 }
 
 /// Why `text` does not look like a path.
 fn flaw(text: &str) -> Option<String> {
-    if let Err(Misread::Because(invisible)) = words::visible(text) {
+    if let Err(ParseError::Because(invisible)) = words::visible(text) {
         return Some(invisible);
     }
     let is_quote = |c| QUOTES.iter().any(|(open, close)| c == *open || c == *close);
@@ -94,8 +94,8 @@ pub(crate) fn of_option(given: OsString) -> Result<PathBuf, String> {
         return Ok(given.into());
     };
     match read(text) {
-        TypedPath::Meant(path) | TypedPath::InUse(path, _) => Ok(path),
-        TypedPath::Unclear(misread) => Err(misread.message(&format!("{text:?}"), "a path")),
+        InputPath::Meant(path) | InputPath::InUse(path, _) => Ok(path),
+        InputPath::Unclear(parse_error) => Err(parse_error.message(&format!("{text:?}"), "a path")),
     }
 }
 
