@@ -55,7 +55,7 @@ pub use crate::input::invisible::Invisible;
 pub use crate::input::path::visible_path;
 
 pub use self::keys::keys_and_defaults;
-use self::keys::value_types::Doubt;
+use self::keys::value_types::Diagnostic;
 use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
 use self::sections::Sections;
@@ -276,21 +276,23 @@ impl LoadedConfig {
     }
 
     /// The values in effect that are probably not what was meant: each one's key, and a sentence.
-    pub(crate) fn doubts(&self) -> impl Iterator<Item = (&str, String)> {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = (&str, String)> {
         let empty = self.empty_variables.iter();
         let unset = empty.filter(|(key, _)| self.given.iter().all(|it| it.path != *key));
         let unset =
             unset.map(|(key, name)| (*key, format!("{name} is empty, so {key} is not set")));
-        let doubtful = fragments::effective(&self.given).filter_map(|fragment| {
-            let Some(Doubt::Warning(doubt)) = &fragment.doubt else {
+        let uncertain = fragments::effective(&self.given).filter_map(|fragment| {
+            let Some(Diagnostic::Warning(warning)) = &fragment.diagnostic else {
                 return None;
             };
             let (key, origin) = (&fragment.path, &fragment.origin);
             let sentence = match fragment.key.secret {
-                true => format!("{key} in {origin} {doubt}; {key}_file names a file that holds it"),
+                true => {
+                    format!("{key} in {origin} {warning}; {key}_file names a file that holds it")
+                }
                 false => {
                     let value = report::shown(fragment.key, &fragment.value);
-                    format!("{key} = {value} in {origin} {doubt}")
+                    format!("{key} = {value} in {origin} {warning}")
                 }
             };
             Some((key.as_str(), sentence))
@@ -298,7 +300,7 @@ impl LoadedConfig {
         let http = &self.settings.http;
         let lacks_admin = !http.clients.is_empty() && http.admin_token.is_none();
         let no_admin = "there are clients, but no http.admin_token, so nobody can make a backup";
-        doubtful
+        uncertain
             .chain(unset)
             .chain(lacks_admin.then(|| ("http.admin_token", no_admin.to_owned())))
     }

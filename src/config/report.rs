@@ -60,8 +60,8 @@ impl LoadedConfig {
         for contradiction in self.contradictions() {
             let _ = writeln!(text, "# Note: {contradiction}");
         }
-        for (_, doubt) in self.doubts() {
-            let _ = writeln!(text, "# Warning: {doubt}");
+        for (_, warning) in self.warnings() {
+            let _ = writeln!(text, "# Warning: {warning}");
         }
         if let Some(notice) = self.legacy.notice() {
             let _ = writeln!(text, "# Note: {notice}");

@@ -29,7 +29,7 @@ pub(crate) fn read(file: impl Read) -> io::Result<String> {
 
 /// Why `text` is probably not the secret that was meant: a clause that follows "which".
 #[allow(clippy::disallowed_methods)] // only looks
-pub(crate) fn doubt(text: &str) -> Option<&'static str> {
+pub(crate) fn warning(text: &str) -> Option<&'static str> {
     let is_path = PATH_STARTS.iter().any(|start| text.starts_with(start))
         || text.starts_with('/') && Path::new(text).exists();
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphabetic() || c == '_');

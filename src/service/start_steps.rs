@@ -76,7 +76,7 @@ impl Lifecycle {
                 "{notice}"
             );
         }
-        for (key, warning) in loaded.doubts() {
+        for (key, warning) in loaded.warnings() {
             tracing::warn!(
                 target: "aspen::service::start_order",
                 MESSAGE_ID = events::CONFIG_DOUBTFUL,

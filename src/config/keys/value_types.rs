@@ -78,12 +78,12 @@ pub(crate) enum Raw<'a> {
 /// A value that is understood.
 pub(crate) struct Reading {
     pub(crate) value: Value,
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) diagnostic: Option<Diagnostic>,
 }
 
 /// What is wrong with a value, if it takes effect. A placeholder that is overridden does no harm.
 #[derive(Clone, Debug)]
-pub(crate) enum Doubt {
+pub(crate) enum Diagnostic {
     Warning(String),
     Refusal(String),
 }
@@ -158,7 +158,10 @@ impl SettingKind {
             (Self::Filter, _) if crate::config::log_filter::parse(&bare).is_ok() => bare.into(),
             (Self::Filter | Self::Members | Self::Record, _) => return Err(ParseError::Invalid),
         };
-        Ok(Reading { value, doubt: None })
+        Ok(Reading {
+            value,
+            diagnostic: None,
+        })
     }
 
     /// Quotes may be part of a secret. They are in a string of TOML. They stay in the cluster's
@@ -175,16 +178,16 @@ impl SettingKind {
             let is_strong = text.len() >= MIN_SECRET && different.len() >= MIN_DISTINCT_CHARS;
             is_token(text) && (is_strong || matches!(self, Self::Token))
         };
-        let cause = secret::doubt(bare).map(str::to_owned);
+        let cause = secret::warning(bare).map(str::to_owned);
         let Some(text) = candidates.into_iter().find(is_valid) else {
             words::visible(bare)?;
             return Err(cause.map_or(ParseError::Invalid, ParseError::Because));
         };
         let quotes = (text != bare).then(|| "has quotes around it".to_owned());
-        let warning = |cause| Doubt::Warning(format!("{cause}, and is itself the secret"));
+        let warning = |cause| Diagnostic::Warning(format!("{cause}, and is itself the secret"));
         Ok(Reading {
             value: text.into(),
-            doubt: cause.or(quotes).map(warning),
+            diagnostic: cause.or(quotes).map(warning),
         })
     }
 
@@ -240,19 +243,19 @@ fn choice(word: &str, names: &[&'static str]) -> Result<&'static str, ParseError
 }
 
 fn read_path(text: &str) -> Result<Reading, ParseError> {
-    let (path, doubt) = match path::read(text) {
+    let (path, diagnostic) = match path::read(text) {
         InputPath::Meant(path) => (path, None),
         InputPath::InUse(path, cause) => {
             let warning = format!("{cause}, but exists under this very name, and is used so");
-            (path, Some(Doubt::Warning(warning)))
+            (path, Some(Diagnostic::Warning(warning)))
         }
         InputPath::Unclear(ParseError::Because(cause)) => {
-            (text.into(), Some(Doubt::Refusal(cause)))
+            (text.into(), Some(Diagnostic::Refusal(cause)))
         }
         InputPath::Unclear(parse_error) => return Err(parse_error),
     };
     let value = path.to_str().ok_or(ParseError::Invalid)?.into();
-    Ok(Reading { value, doubt })
+    Ok(Reading { value, diagnostic })
 }
 
 /// The units in which messages give a [`SettingKind::Bytes`], largest first.

@@ -9,7 +9,7 @@ use toml_edit::{Item, TableLike};
 use super::fragments::{ConfigSource, Fragment, NOT_UNICODE, Origin, toml_path};
 use crate::config::clients::{TABLE, WITHOUT_TOKEN};
 use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, Key};
-use crate::config::keys::value_types::{Doubt, Raw, SettingKind};
+use crate::config::keys::value_types::{Diagnostic, Raw, SettingKind};
 use crate::input::invisible::Invisible;
 use crate::input::words;
 
@@ -90,7 +90,10 @@ impl ConfigSource {
                     return self.fragments.push(Fragment {
                         key: &RIGHT,
                         path,
-                        doubt: prefixes.iter().find_map(|it| doubt(it)).map(Doubt::Warning),
+                        diagnostic: prefixes
+                            .iter()
+                            .find_map(|it| warning(it))
+                            .map(Diagnostic::Warning),
                         value: prefixes.into(),
                         origin,
                         is_legacy: false,
@@ -123,7 +126,7 @@ fn prefixes(raw: Raw<'_>) -> Option<Vec<String>> {
 }
 
 /// A key may hold any character, so a prefix is never corrected.
-fn doubt(prefix: &str) -> Option<String> {
+fn warning(prefix: &str) -> Option<String> {
     match Invisible::find(prefix) {
         Some(invisible) => Some(invisible.to_string()),
         None if prefix.contains('*') => Some("has a *, which is no wildcard in a prefix".into()),

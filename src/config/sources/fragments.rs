@@ -13,7 +13,7 @@ use toml_edit::TableLike;
 
 use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
-use crate::config::keys::value_types::{Doubt, Raw, Reading, SettingKind};
+use crate::config::keys::value_types::{Diagnostic, Raw, Reading, SettingKind};
 use crate::config::legacy::LegacySettings;
 use crate::input::words::{self, ParseError};
 
@@ -99,7 +99,7 @@ pub(crate) struct Fragment {
     pub(crate) path: String,
     pub(crate) value: Value,
     pub(crate) origin: Origin,
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) diagnostic: Option<Diagnostic>,
     /// Whether it was given under a name that only the legacy release had.
     pub(crate) is_legacy: bool,
 }
@@ -107,7 +107,7 @@ pub(crate) struct Fragment {
 impl Fragment {
     /// A problem with this value, which counts if the value takes effect.
     pub(crate) fn refusal(&self) -> Option<ConfigProblem> {
-        let Some(Doubt::Refusal(cause)) = &self.doubt else {
+        let Some(Diagnostic::Refusal(cause)) = &self.diagnostic else {
             return None;
         };
         let found = Raw::Text(self.value.as_str()?).to_string();
@@ -312,13 +312,13 @@ impl ConfigSource {
         origin: Origin,
     ) -> Option<Fragment> {
         let parse_error = match kind.read(raw, key.unit()) {
-            Ok(Reading { value, doubt }) => {
+            Ok(Reading { value, diagnostic }) => {
                 return Some(Fragment {
                     key,
                     path,
                     value,
                     origin,
-                    doubt,
+                    diagnostic,
                     is_legacy: false,
                 });
             }

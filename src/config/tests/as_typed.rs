@@ -13,9 +13,9 @@ fn with(name: &str, value: &str) -> Given {
     given.env(name, value)
 }
 
-fn doubts(given: &Given) -> Vec<String> {
+fn warnings(given: &Given) -> Vec<String> {
     let loaded = given.load().unwrap();
-    loaded.doubts().map(|(_, doubt)| doubt).collect()
+    loaded.warnings().map(|(_, warning)| warning).collect()
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_path_that_a_shell_would_have_changed_is_expanded_or_refused() {
     for path in ["/data dir/node 1", "/Öl/数据", "/a#1/100%/it's \"so\" $"] {
         let given = with("ASPEN_DATA_DIR", path);
         assert_eq!(given.settings().node.data_dir, Path::new(path));
-        assert_eq!(doubts(&given), [""; 0]);
+        assert_eq!(warnings(&given), [""; 0]);
     }
 }
 
@@ -190,7 +190,7 @@ fn every_secret_can_come_from_a_file() {
 #[test]
 fn a_doubtful_secret_is_used_with_a_warning_that_does_not_show_it() {
     let quoted = format!("\"{SECRET}\"");
-    for (name, value, doubt) in [
+    for (name, value, warning) in [
         ("ASPEN_HTTP__TOKEN", "/run/secrets/aspen", "path of a file"),
         ("ASPEN_HTTP__TOKEN", "${ASPEN_API_TOKEN}", "placeholder"),
         ("ASPEN_HTTP__TOKEN", "<your-token-here>", "placeholder"),
@@ -201,11 +201,11 @@ fn a_doubtful_secret_is_used_with_a_warning_that_does_not_show_it() {
         let Sections { http, cluster, .. } = given.settings();
         assert_eq!(http.token.or(cluster.secret), Some(Secret::new(value)));
         let report = given.load().unwrap().report();
-        assert!(doubts(&given)[0].contains(doubt), "{report}");
+        assert!(warnings(&given)[0].contains(warning), "{report}");
         assert!(report.contains("# Warning: ") && !report.contains(value));
     }
     let base64 = with("ASPEN_HTTP__TOKEN", "/q3k+Xb/8vTfWm2LJ0ZsYp9A");
-    assert_eq!(doubts(&base64), [""; 0]);
+    assert_eq!(warnings(&base64), [""; 0]);
 }
 
 /// Regression: a token that was appended after a migration was ignored, and the API stayed open.
@@ -220,7 +220,7 @@ fn a_setting_in_the_note_of_a_migration_is_refused() {
 
 #[test]
 fn an_empty_variable_gets_a_warning_if_it_leaves_a_secret_or_the_data_directory_unset() {
-    for (file, name, is_doubted) in [
+    for (file, name, has_warning) in [
         ("", "ASPEN_HTTP__TOKEN", true),
         ("", "ASPEN_HTTP__TOKEN_FILE", true),
         ("", "ASPEN_DATA_DIR", true),
@@ -228,8 +228,8 @@ fn an_empty_variable_gets_a_warning_if_it_leaves_a_secret_or_the_data_directory_
         ("", "RUST_LOG", false),
     ] {
         let loaded = Given::file(file).env(name, "").load().unwrap();
-        let is_named = loaded.doubts().any(|(_, text)| text.contains(name));
-        assert_eq!(is_named, is_doubted, "{name}");
+        let is_named = loaded.warnings().any(|(_, text)| text.contains(name));
+        assert_eq!(is_named, has_warning, "{name}");
     }
 }
 

@@ -91,11 +91,11 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             output::line(&format!("suspect: the key {key:?}"))?;
         }
     }
-    Ok(print_doubts(&salvaged, verified, &source))
+    Ok(print_warnings(&salvaged, verified, &source))
 }
 
 /// Says how far to trust the saved rows, and what to do next. Returns whether they are complete and intact.
-fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
+fn print_warnings(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
     if salvaged.has_orphans {
         output::stderr_line(
             "aspenctl: some keys are saved from pages that may be outdated. Such a key may have been \
@@ -105,7 +105,7 @@ fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
     if !salvaged.has_all_ttls {
         output::stderr_line("aspenctl: not all ttls can be read, so keys may be saved without one");
     }
-    let doubt = doubt_about(salvaged, source);
+    let warning = warning_about(salvaged, source);
     let pages_confirm_rest = salvaged.pages_confirm_rest && verified > 0;
     if pages_confirm_rest && salvaged.suspect.is_empty() {
         output::stderr_line("aspenctl: the checksums of their pages confirm all saved values");
@@ -114,12 +114,12 @@ fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
             "aspenctl: the suspect keys are saved, but may be wrong. The checksums of their pages \
              confirm all other saved values",
         );
-    } else if let Some(doubt) = doubt {
+    } else if let Some(warning) = warning {
         output::stderr_line(&format!(
-            "aspenctl: {doubt}, so some of the saved data may be wrong; compare it with a backup"
+            "aspenctl: {warning}, so some of the saved data may be wrong; compare it with a backup"
         ));
     }
-    let is_complete = salvaged.lost.is_empty() && salvaged.suspect.is_empty() && doubt.is_none();
+    let is_complete = salvaged.lost.is_empty() && salvaged.suspect.is_empty() && warning.is_none();
     if !is_complete && let Some(way) = corruption::lossless_recovery(source) {
         output::stderr_line(&format!(
             "aspenctl: unless you have tried it, another way may lose less. {way}"
@@ -131,7 +131,7 @@ fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
 }
 
 /// Why the saved rows may not be those that were written.
-fn doubt_about(salvaged: &Salvaged, source: &Path) -> Option<&'static str> {
+fn warning_about(salvaged: &Salvaged, source: &Path) -> Option<&'static str> {
     match salvaged.matches_checksum {
         _ if salvaged.lacks_writes => Some("the file lacks its node's last writes"),
         Some(true) => None,

@@ -211,7 +211,7 @@ pub(in crate::ctl) enum Refusal {
          If you want the change, make it in that file. aspenctl rotate replaces a token or the secret",
         .0.join(", and another ")
     )]
-    DoubtfulFile(Vec<String>),
+    SuspectFile(Vec<String>),
     #[error(
         "the cluster file has no {0}, but this node has one, which join never removes. {CURRENT_FILE}"
     )]
@@ -435,7 +435,7 @@ impl Refusal {
             | Self::Stranger { .. }
             | Self::UntrustedMember { .. }
             | Self::OutdatedFile(_)
-            | Self::DoubtfulFile(_)
+            | Self::SuspectFile(_)
             | Self::LessProtection(_)
             | Self::UnlistedMembers(_)
             | Self::IdInUse(_)

@@ -75,7 +75,7 @@ struct RecentChanges {
     /// The entry after which the history began, while a backfill may still extend it.
     unfilled_start: Option<u64>,
     /// The entries whose changes may not have happened; ascending.
-    doubtful: Vec<u64>,
+    uncertain: Vec<u64>,
     /// By prefix. Sleepers are woken once, with an index up to which they have missed nothing.
     sleepers: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
 }
@@ -230,10 +230,10 @@ impl WatchCursor {
             debug_assert!(change.index > began_after, "no change is delivered twice");
             self.after = change.index;
             if self.filter.matches(&change.key) {
-                if recent.doubtful.binary_search(&change.index).is_ok() {
+                if recent.uncertain.binary_search(&change.index).is_ok() {
                     self.after = began_after;
                     return Err(HistoryFloor(
-                        recent.doubtful.last().copied().unwrap_or_default(),
+                        recent.uncertain.last().copied().unwrap_or_default(),
                     ));
                 }
                 bytes += bytes_of(change);

@@ -57,7 +57,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
     if let Some(notice) = loaded.legacy().notice() {
         lines.push(format!("Note: {notice}"));
     }
-    let mut warnings = Vec::from_iter(loaded.doubts().map(|(_, doubt)| doubt));
+    let mut warnings = Vec::from_iter(loaded.warnings().map(|(_, warning)| warning));
     warnings.extend(loaded.contradictions().iter().map(ToString::to_string));
     warnings.extend(plan.warnings.iter().map(|it| report::warning(it, &dir)));
     lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}")));

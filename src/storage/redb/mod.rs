@@ -207,7 +207,7 @@ impl RedbEngine {
 
     /// The outcomes of the batch that ends at `last`, if its commit has failed and is in the file
     /// all the same. That can happen on a full disk. Such a batch must not be applied twice.
-    fn resolve_doubt(&self, last: LogId) -> Result<Option<Vec<Effect>>, StorageError> {
+    fn resolve_in_doubt(&self, last: LogId) -> Result<Option<Vec<Effect>>, StorageError> {
         let mut in_doubt = self.in_doubt.lock();
         if in_doubt.is_some() {
             self.open_again()?;
@@ -343,7 +343,7 @@ impl engine::StorageEngine for RedbEngine {
         let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
             return Ok(Vec::new());
         };
-        if let Some(outcomes) = self.resolve_doubt(metadata_change.last())? {
+        if let Some(outcomes) = self.resolve_in_doubt(metadata_change.last())? {
             return Ok(outcomes);
         }
         let records = metadata_change.records()?;
@@ -364,7 +364,7 @@ impl engine::StorageEngine for RedbEngine {
             }
             // If the file cannot be reopened now, the next attempt resolves the doubt.
             *self.in_doubt.lock() = Some(outcomes);
-            let resolved = self.resolve_doubt(metadata_change.last());
+            let resolved = self.resolve_in_doubt(metadata_change.last());
             return resolved.ok().flatten().ok_or(error);
         }
         let spare = size_before_deletes.map_or(0, |before| {

@@ -88,9 +88,9 @@ fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
     let report = printed(&ctl(&cluster, &[3, 1], &backup, ""), 0);
     assert!(report.contains(": 2 keys, verified"), "{report}");
 
-    let doubtful = ctl(&cluster, &[3], &backup, "");
-    assert_eq!(printed(&doubtful, 75), "");
-    let report = text(&doubtful);
+    let uncertain = ctl(&cluster, &[3], &backup, "");
+    assert_eq!(printed(&uncertain, 75), "");
+    let report = text(&uncertain);
     let reason = format!("may lack the cluster's latest writes, since http://{cut_off} ");
     assert!(report.contains(&reason), "{report}");
     assert_eq!(listing(&dir).len(), 2);

@@ -104,8 +104,8 @@ fn a_doubt_at_the_end_of_a_long_pipe_keeps_every_row_out() {
         )
     };
     let rows: String = (0..30).map(|n| row(n, &"YWJj".repeat(10_000))).collect();
-    let doubtful = rows.clone() + &row(30, "two words");
-    printed(&ctl(&cluster, &[1], &["import", "-"], &doubtful), 65);
+    let uncertain = rows.clone() + &row(30, "two words");
+    printed(&ctl(&cluster, &[1], &["import", "-"], &uncertain), 65);
     assert_eq!(printed(&ctl(&cluster, &[1], &["list"], ""), 0), "");
     printed(&ctl(&cluster, &[1], &["import", "-"], &rows), 0);
     assert_eq!(

@@ -160,9 +160,9 @@ fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, Option<ImportFo
         found = survey(start.chain(&file));
         file.seek(io::SeekFrom::Start(rest)).map_err(failed())?;
     }
-    let verdict = found.verdict().map_err(|doubt| {
+    let verdict = found.verdict().map_err(|ambiguity| {
         CtlError::Data(format!(
-            "nothing is imported, because {} {doubt}",
+            "nothing is imported, because {} {ambiguity}",
             name.display()
         ))
     })?;

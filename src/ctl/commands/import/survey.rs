@@ -108,7 +108,7 @@ impl RowSurvey {
         };
         let [keys, values] = &self.marked;
         let has_encoded = keys.has_encoded || values.has_encoded;
-        let doubt = match keys.plain.or(values.plain) {
+        let ambiguity = match keys.plain.or(values.plain) {
             _ if !self.has_value => {
                 return Err(format!(
                     "has keys but no value, as with etcdctl's --keys-only; export it with its \
@@ -138,7 +138,7 @@ impl RowSurvey {
             None => "its values can be read both as base64 and as plain text".to_owned(),
         };
         Err(format!(
-            "has the fields of {name}, but {doubt}; {}",
+            "has the fields of {name}, but {ambiguity}; {}",
             choice(name)
         ))
     }

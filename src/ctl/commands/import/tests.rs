@@ -8,7 +8,7 @@ fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>
     let (mut pairs, mut said) = (Vec::new(), Vec::new());
     let format = match survey(file.as_ref()).verdict() {
         _ if format.is_some() => format,
-        Err(doubt) => return (pairs, doubt),
+        Err(ambiguity) => return (pairs, ambiguity),
         Ok(verdict) => {
             said.extend(verdict.note.map(str::to_owned));
             verdict.format

@@ -237,7 +237,7 @@ impl MemberHistory {
         let wanted = values_of(file);
         let is_new_file = self.is_new_file(file);
         let mut changes = Vec::new();
-        let mut doubtful = Vec::new();
+        let mut uncertain = Vec::new();
         for subject in BTreeSet::from_iter(wanted.keys().chain(self.in_force.keys()).copied()) {
             let from = self.in_force.get(&subject);
             let to = wanted.get(&subject);
@@ -261,12 +261,12 @@ impl MemberHistory {
                         to: to.cloned(),
                     });
                 }
-                _ => doubtful.push(subject.to_string()),
+                _ => uncertain.push(subject.to_string()),
             }
         }
 
-        if !doubtful.is_empty() {
-            return Err(Refusal::DoubtfulFile(doubtful));
+        if !uncertain.is_empty() {
+            return Err(Refusal::SuspectFile(uncertain));
         }
         Ok(changes)
     }

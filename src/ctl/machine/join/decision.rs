@@ -356,7 +356,7 @@ impl JoinFacts {
                 let to = Some(line.peer.clone());
                 moves.insert(id, Change { subject, from, to });
             } else if self.file.cluster_id.is_some() {
-                return Err(Refusal::DoubtfulFile(vec![subject.to_string()]));
+                return Err(Refusal::SuspectFile(vec![subject.to_string()]));
             }
         }
         Ok(moves)

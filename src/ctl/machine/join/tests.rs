@@ -298,10 +298,7 @@ fn without_a_leader_a_replaced_member_moves_only_by_a_line_with_its_present_id()
         facts.decide(JoinRequest::default())
     };
     assert_eq!(with_moved(4, true).unwrap().overridden, [4]);
-    assert!(matches!(
-        with_moved(4, false),
-        Err(Refusal::DoubtfulFile(_))
-    ));
+    assert!(matches!(with_moved(4, false), Err(Refusal::SuspectFile(_))));
     assert!(matches!(
         with_moved(1, true),
         Err(Refusal::UnlistedMembers(_))

@@ -69,7 +69,7 @@ impl WatchHistory {
                 next = index + 1;
                 if let Payload::Normal(request) = entry.payload {
                     let effect = effects.effect(index, &request).unwrap_or_else(|| {
-                        older.doubtful.push(index);
+                        older.uncertain.push(index);
                         full_effect()
                     });
                     changes::collect(&mut changes, index, request, &effect);
@@ -91,7 +91,7 @@ impl RecentChanges {
             "the older changes end where the history begins"
         );
         older.changes.append(&mut self.changes);
-        (self.floor, self.changes, self.doubtful) = (older.floor, older.changes, older.doubtful);
+        (self.floor, self.changes, self.uncertain) = (older.floor, older.changes, older.uncertain);
         self.bytes += older.bytes;
         self.evict();
     }
