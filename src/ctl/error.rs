@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::connection::refusal_kind::RefusalKind;
-use super::machine::refusal::{self, Refusal};
+use super::host::refusal::{self, Refusal};
 use crate::config::ConfigError;
 use crate::config::rewrite::RewriteFailure;
 use crate::format::sqlite::OpenError;
@@ -141,7 +141,7 @@ pub(super) enum CtlError {
     Rewrite(#[from] RewriteFailure),
     /// A command that changes this machine does not begin. There is at least one refusal.
     #[error("{}", refusal::message(.0))]
-    Machine(Vec<Refusal>),
+    Host(Vec<Refusal>),
     /// The data directory is in use, or its lock cannot be taken.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -181,7 +181,7 @@ impl<T: Into<String>> From<T> for EndpointFailure {
 
 impl From<Refusal> for CtlError {
     fn from(refusal: Refusal) -> Self {
-        Self::Machine(vec![refusal])
+        Self::Host(vec![refusal])
     }
 }
 
@@ -307,7 +307,7 @@ impl CtlError {
             }
             Self::Config(error) => error.exit(),
             Self::Rewrite(_) => Exit::Config,
-            Self::Machine(refusals) => {
+            Self::Host(refusals) => {
                 return refusals
                     .first()
                     .map_or(Exit::Software.code(), Refusal::exit);

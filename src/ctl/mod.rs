@@ -1,7 +1,7 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
 //! `commands` use `connection` to ask nodes, and `files` for what they read and make.
-//! `machine` has the commands that change this machine's services.
+//! `host` has the commands that change this machine's services.
 //!
 //! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
 //! prints one for each key). Progress and errors go to standard error. So does the result, if
@@ -13,7 +13,7 @@ mod consent;
 mod error;
 mod files;
 mod help;
-mod machine;
+mod host;
 mod output;
 mod progress;
 
@@ -32,10 +32,10 @@ use self::commands::{
 use self::connection::client::Client;
 use self::error::CtlError;
 use self::help::GroupedHelp as _;
-use self::machine::cluster::file as cluster_file;
+use self::host::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
-pub use self::machine::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
-use self::machine::{join, renew, repair, rollback, rotate, upgrade};
+pub use self::host::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
+use self::host::{join, renew, repair, rollback, rotate, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::input::address::of_peer as parse_address;
@@ -347,7 +347,7 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
                     "status": "failed", "exit_code": error.exit(),
                     "error": telemetry::Chain(&error).to_string(),
                 });
-                if let CtlError::Machine(problems) = &error {
+                if let CtlError::Host(problems) = &error {
                     report["problems"] = problems.iter().map(ToString::to_string).collect();
                 }
                 let _ = output::json(&report);
@@ -412,7 +412,7 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
 fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
     let json = arguments.json || arguments.report;
     if arguments.report {
-        machine::cluster::via::begin_as_member()?;
+        host::cluster::via::begin_as_member()?;
     }
     require_one_reader_of_input(arguments)?;
     let mut connection = arguments.connection.clone();
@@ -426,11 +426,11 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             .timeout
             .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
-    let client = || Client::new(&connection, machine::environment::of_local_node);
+    let client = || Client::new(&connection, host::environment::of_local_node);
     require_no_connection_for_local_work(arguments)?;
     let is_well = match &arguments.command {
-        CtlCommand::Status => machine::status::run(&connection, json),
-        CtlCommand::Health => health::health(&machine::environment::of_local_node(), json),
+        CtlCommand::Status => host::status::run(&connection, json),
+        CtlCommand::Health => health::health(&host::environment::of_local_node(), json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
         CtlCommand::Put(options) => keys::put(&client()?, options, json),
         CtlCommand::Watch(options) => watch::watch(&client()?, options, json),
@@ -460,7 +460,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             wait_migration::wait(&client()?, options, connection.timeout, json)
         }
         CtlCommand::Upgrade(options) => upgrade::run(options, json),
-        CtlCommand::Rollback(options) => machine::roll_back(options, json),
+        CtlCommand::Rollback(options) => host::roll_back(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
         CtlCommand::Join(options) => join::run(options, json),
         CtlCommand::Rotate(options) => rotate::run(options, json),
@@ -468,8 +468,8 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) if options.replace => match &options.data_dir {
-            Some(dir) => machine::restore_in_place::run(options, dir, json),
-            None => machine::restore::run(options, json),
+            Some(dir) => host::restore_in_place::run(options, dir, json),
+            None => host::restore::run(options, json),
         },
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),

@@ -152,7 +152,7 @@ fn the_plans_of_aspenctl_do_no_input_or_output() {
         .map(String::as_str)
         .chain(["join/decision", "figures"])
     {
-        let text = std::fs::read_to_string(format!("src/ctl/machine/{name}.rs")).unwrap();
+        let text = std::fs::read_to_string(format!("src/ctl/host/{name}.rs")).unwrap();
         for part in [
             "std::fs",
             "durable",

@@ -1,0 +1,385 @@
+//! The nodes of this machine: a running one by its open files, a stopped one by its unit.
+
+use std::path::{Path, PathBuf};
+
+use super::processes::NodeProcess;
+use super::programs;
+use super::wrapper::{self, WrappedNode};
+use crate::config::launch::Launch;
+use crate::config::translate::Translation;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::backend_choice::chooses_redb;
+use crate::ctl::host::note::{UnreadableNote, UpgradeNote};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::{PackagedService, is_packaged_unit};
+use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::ctl::host::systemd::{self, UnitFacts, trial};
+use crate::ctl::host::{drop_ins, read_text};
+use crate::fs::names::DataDir;
+use crate::fs::{durable, shell_quote};
+
+/// A service that runs a node, or would.
+#[derive(Clone, Debug)]
+pub(in crate::ctl::host) struct FoundNode {
+    pub(crate) unit: UnitFacts,
+    /// What the unit starts, and the node to which that leads.
+    pub(crate) command: Launch,
+    pub(crate) wrapped: WrappedNode,
+    pub(crate) process: Option<NodeProcess>,
+    pub(crate) is_legacy: bool,
+    /// It may hold no data, and may not exist.
+    pub(crate) data_dir: PathBuf,
+    /// Whether a node has left files there.
+    pub(crate) has_run: bool,
+    /// See [`UnitFacts::units_stopped_with_it`].
+    pub(crate) bound_units: Vec<String>,
+}
+
+/// All that the procedures know of nodes.
+#[derive(Debug, Default)]
+pub(in crate::ctl::host) struct HostFacts {
+    pub(crate) nodes: Vec<FoundNode>,
+    /// Legacy nodes that run without a service of their own.
+    pub(crate) unsupervised: Vec<NodeProcess>,
+    /// Stopped units that may be a node's, but that systemd could not start, each with the reason.
+    pub(crate) broken_units: Vec<(String, String)>,
+    pub(crate) notes: Vec<UpgradeNote>,
+    pub(crate) unreadable_notes: Vec<UnreadableNote>,
+}
+
+impl HostFacts {
+    /// `named` is a unit that systemd may not list: an instance that is neither running nor enabled.
+    pub(crate) fn read(named: Option<&String>) -> Result<Self, CtlError> {
+        let mut names = systemd::service_names()?;
+        names.extend(named.cloned());
+        let mut units = UnitFacts::of_all(&names)?;
+        // An alias leads to a unit that is listed already.
+        units.sort_by(|a, b| a.name.cmp(&b.name));
+        units.dedup_by(|a, b| a.name == b.name);
+
+        let mut processes = NodeProcess::all();
+        let used_dirs: Vec<_> = processes.iter().map(|it| it.data_dir.clone()).collect();
+        let mut nodes = Vec::new();
+        let mut broken_units = Vec::new();
+        for unit in units {
+            let process = take_process_of(&unit, &mut processes);
+            let name = unit.name.clone();
+            match FoundNode::of(unit, process) {
+                Ok(node) => nodes.extend(node),
+                Err(reason) => broken_units.push((name, reason)),
+            }
+        }
+        // A legacy unit whose data another process uses has been replaced.
+        nodes.retain(|node| {
+            let is_used = used_dirs
+                .iter()
+                .any(|dir| durable::is_same_dir(dir, &node.data_dir));
+            node.process.is_some() || !node.is_legacy || !is_used
+        });
+        processes.retain(|process| process.is_legacy);
+        let (notes, unreadable_notes) = UpgradeNote::read_all();
+        Ok(Self {
+            nodes,
+            unsupervised: processes,
+            broken_units,
+            notes,
+            unreadable_notes,
+        })
+    }
+
+    /// For the commands that act on the notes.
+    pub(crate) fn require_readable_notes(&self) -> Result<(), Refusal> {
+        match self.unreadable_notes.first() {
+            Some(note) => Err(note.refusal()),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn node(&self, unit: &str) -> Option<&FoundNode> {
+        self.nodes.iter().find(|node| node.unit.name == unit)
+    }
+
+    /// Adds the units that a stop of `unit` takes along to `note`, so that any later command starts them
+    /// again. Fails if the node comes back under another name, since they then could not start.
+    pub(crate) fn note_bound_units(
+        &self,
+        unit: &str,
+        note: &mut UpgradeNote,
+    ) -> Result<(), Refusal> {
+        let bound = self
+            .node(unit)
+            .map(|node| node.bound_units.clone())
+            .unwrap_or_default();
+        if !bound.is_empty() && !note.shares_unit_name() {
+            let unit = unit.to_owned();
+            return Err(Refusal::BoundUnits { unit, bound });
+        }
+        note.stopped_units.extend(bound);
+        Ok(())
+    }
+
+    pub(crate) fn note(&self, legacy_unit: &str) -> Option<&UpgradeNote> {
+        self.notes
+            .iter()
+            .find(|note| note.legacy.unit == legacy_unit)
+    }
+
+    /// The notes of the nodes that have stayed in their own units.
+    pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeNote> {
+        self.notes.iter().filter(|note| note.keeps_unit())
+    }
+
+    /// The nodes of this release in units that the operator has set up without `aspenctl upgrade`.
+    pub(crate) fn nodes_in_own_units(&self) -> impl Iterator<Item = &FoundNode> {
+        self.nodes.iter().filter(|node| {
+            let name = &node.unit.name;
+            // A stopped node that has lost its directory passes for a legacy one.
+            let has_lost_all = !node.has_run && programs::is_packaged_node(&node.wrapped.program);
+            let is_own_unit = PackagedService::named(name).is_none() && self.note(name).is_none();
+            is_own_unit && (!node.is_legacy || has_lost_all)
+        })
+    }
+
+    pub(crate) fn running_legacy_node(&self, unit: &str) -> Option<&FoundNode> {
+        self.node(unit)
+            .filter(|node| node.is_legacy && node.process.is_some())
+    }
+
+    /// The command line that does `verb` for the legacy node `unit`.
+    pub(crate) fn command_for(&self, verb: &str, unit: &str) -> String {
+        let has_other_legacy_node = self.legacy_nodes().any(|node| node.unit.name != unit);
+        if has_other_legacy_node || self.notes.iter().any(|note| note.legacy.unit != unit) {
+            return format!("aspenctl {verb} --unit {}", shell_quote::word(unit));
+        }
+        format!("aspenctl {verb}")
+    }
+
+    /// What to do if `verb`, which is `upgrade` or `rollback`, has failed and was not undone.
+    pub(crate) fn advice_after_failure(&self, verb: &str, note: &UpgradeNote) -> String {
+        let opposite = if verb == "upgrade" {
+            "rollback"
+        } else {
+            "upgrade"
+        };
+        let mut other_way = self.command_for(opposite, &note.legacy.unit);
+        if note.listed_members() > 1 {
+            other_way = format!("aspenctl {opposite} on all members at the same time");
+        }
+        format!(
+            "No write is lost. Remove the cause and run the same command again, or run {other_way}."
+        )
+    }
+
+    /// The legacy nodes that have run, and that no upgrade has begun to replace.
+    pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
+        self.nodes.iter().filter(|node| {
+            let is_replaced = self.notes.iter().any(|it| it.legacy.unit == node.unit.name);
+            let mut unreadable = self.unreadable_notes.iter();
+            let was_stopped_for_upgrade =
+                node.process.is_none() && unreadable.any(|it| it.legacy_unit == node.unit.name);
+            node.is_legacy && node.has_run && !is_replaced && !was_stopped_for_upgrade
+        })
+    }
+}
+
+/// The one node that runs in `unit`.
+fn take_process_of(unit: &UnitFacts, processes: &mut Vec<NodeProcess>) -> Option<NodeProcess> {
+    let is_in_unit = |process: &NodeProcess| process.unit.as_ref() == Some(&unit.name);
+    let at = processes.iter().position(is_in_unit)?;
+    let is_alone = processes.iter().filter(|it| is_in_unit(it)).count() == 1;
+    (is_alone && processes[at].is_purpose_of(unit.main_pid)).then(|| processes.remove(at))
+}
+
+impl FoundNode {
+    /// `None` if the unit is no node's. The error says why a stopped unit could not start.
+    fn of(unit: UnitFacts, process: Option<NodeProcess>) -> Result<Option<Self>, String> {
+        let settings = unit.settings();
+        let command = match &process {
+            // Its unit may be masked or broken by now.
+            Some(process) => {
+                command_of(&unit, &settings).unwrap_or_else(|_| process.launch.clone())
+            }
+            None if mentions_node(&unit, &settings) => command_of(&unit, &settings)?,
+            None => return Ok(None),
+        };
+        let wrapped = wrapper::follow(&command, &|text| text);
+        let kind_and_dir = match &process {
+            Some(process) => Some((process.is_legacy, process.data_dir.clone())),
+            None => kind_and_dir_when_stopped(&unit, &wrapped),
+        };
+        let Some((is_legacy, data_dir)) = kind_and_dir else {
+            return Ok(None);
+        };
+        let metadata = DataDir::new(&data_dir).legacy_metadata();
+        Ok(Some(Self {
+            has_run: process.is_some()
+                || durable::exists(&metadata)
+                || durable::has_node_data(&data_dir),
+            bound_units: unit
+                .units_stopped_with_it()
+                .map_err(|error| error.to_string())?,
+            unit,
+            command,
+            wrapped,
+            process,
+            is_legacy,
+            data_dir: durable::resolved_dir(&data_dir).unwrap_or(data_dir),
+        }))
+    }
+
+    /// Fails if the node runs on another directory than `configured`, which its next start would use.
+    pub(crate) fn require_data_in(&self, configured: &Path) -> Result<(), Refusal> {
+        if self
+            .process
+            .as_ref()
+            .is_none_or(|process| process.has_data_in(configured))
+        {
+            return Ok(());
+        }
+        Err(Refusal::Settings {
+            unit: self.unit.name.clone(),
+            reason: format!(
+                "they name the data directory {}, but the node runs on {}. Correct them",
+                configured.display(),
+                self.data_dir.display()
+            ),
+        })
+    }
+
+    /// How the node was started if it runs, and else how it would be.
+    pub(crate) fn launch(&self) -> Launch {
+        match &self.process {
+            Some(process) if process.launch.has_flags() => process.launch.clone(),
+            // A program can overwrite its command line.
+            Some(process) => Launch {
+                variables: process.launch.variables.clone(),
+                ..self.wrapped.launch.clone()
+            },
+            None => self.wrapped.launch.clone(),
+        }
+    }
+
+    /// The files in which its variables and flags may be set.
+    pub(crate) fn setting_files(&self) -> Vec<PathBuf> {
+        let unit = &self.unit;
+        let own_file = unit.file.iter().filter(|file| !is_packaged_unit(file));
+        let files = own_file.chain(&unit.drop_ins).chain(&self.wrapped.scripts);
+        files.cloned().chain(environment_files(unit)).collect()
+    }
+
+    /// Those of them that choose redb. Reads them.
+    pub(crate) fn files_that_choose_redb(&self) -> Vec<PathBuf> {
+        let mut files = self.setting_files();
+        files.retain(|file| read_text(file).is_some_and(|text| chooses_redb(&text)));
+        files
+    }
+}
+
+/// How systemd would start `unit`.
+pub(in crate::ctl::host) fn command_of(
+    unit: &UnitFacts,
+    settings: &UnitSettings,
+) -> Result<Launch, String> {
+    let mut launch = trial::launch_of(&unit.name, settings)?;
+    launch.directory = match unit.working_directory.as_str() {
+        "~" => launch
+            .variables
+            .get("HOME")
+            .map_or("/root", String::as_str)
+            .into(),
+        dir => Path::new("/").join(dir),
+    };
+    Ok(launch)
+}
+
+/// Whether a stopped unit is worth a trial. A machine has too many units to try all.
+fn mentions_node(unit: &UnitFacts, settings: &UnitSettings) -> bool {
+    let Some(command) = settings.last("ExecStart") else {
+        return false;
+    };
+    let command = command.as_in(&unit.name).value;
+    let words = shlex::split(command.trim_start_matches(['-', '@', ':', '+', '!']));
+    let rough = Launch {
+        arguments: words.unwrap_or_default(),
+        directory: Path::new("/").join(&unit.working_directory),
+        ..Launch::default()
+    };
+    let mut texts = vec![command];
+    texts.extend(
+        settings
+            .0
+            .iter()
+            .filter(|it| it.name == "Environment")
+            .map(|it| it.value.clone()),
+    );
+    let scripts = wrapper::follow(&rough, &|text| text).scripts;
+    let files = scripts.into_iter().chain(environment_files(unit));
+    texts.extend(files.filter_map(|file| read_text(&file)));
+    let mut lines = texts
+        .iter()
+        .flat_map(|text| text.lines())
+        .filter(|line| !line.starts_with('#'));
+    lines.any(|line| {
+        ["aspen-node", "--node-id", "ASPEN_"]
+            .iter()
+            .any(|word| line.contains(word))
+    })
+}
+
+/// A wildcard counts for all names that begin and end as it does.
+fn environment_files(unit: &UnitFacts) -> Vec<PathBuf> {
+    const WILDCARDS: [char; 4] = ['*', '?', '[', ']'];
+    let mut files = Vec::new();
+    for pattern in &unit.environment_files {
+        let dir = durable::parent(pattern);
+        let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+        match (name.split_once(WILDCARDS), name.rsplit_once(WILDCARDS)) {
+            (Some((start, _)), Some((_, end))) => {
+                let mut names = durable::list(dir).unwrap_or_default();
+                names.retain(|name| {
+                    name.to_str()
+                        .is_some_and(|it| it.starts_with(start) && it.ends_with(end))
+                });
+                files.extend(names.iter().map(|name| dir.join(name)));
+            }
+            _ => files.push(pattern.clone()),
+        }
+    }
+    files
+}
+
+/// Whether a unit would start a legacy node, and on which directory. `None` if it starts no node.
+fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<(bool, PathBuf)> {
+    let launch = &wrapped.launch;
+    let has_name = wrapped
+        .program
+        .file_name()?
+        .to_string_lossy()
+        .starts_with("aspen-node");
+    let has_id = launch
+        .arguments
+        .iter()
+        .any(|word| word.starts_with("--node-id"));
+    let has_variable = launch.variables.contains_key("ASPEN_STORAGE_BACKEND");
+    if !has_name && !has_id && !has_variable {
+        return None;
+    }
+    if programs::is_packaged_node(&wrapped.program) {
+        let own_dir = launch
+            .load(None)
+            .ok()
+            .map(|(loaded, _)| loaded.settings.node.data_dir);
+        let has_run = own_dir
+            .as_ref()
+            .is_some_and(|dir| durable::exists(&DataDir::new(dir).lock()));
+        // Otherwise the package may have overwritten the legacy program.
+        if has_run || unit.file.as_deref().is_some_and(is_packaged_unit) {
+            return Some((false, own_dir.unwrap_or_default()));
+        }
+    }
+    let dir = Translation::of(launch).map(|it| it.data_dir);
+    let is_kept = unit
+        .drop_ins
+        .contains(&drop_ins::kept_unit_file(&unit.name));
+    Some((!is_kept, dir.unwrap_or_default()))
+}

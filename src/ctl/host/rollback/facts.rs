@@ -1,0 +1,279 @@
+//! Reads all that the plan of a rollback depends on.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::legacy_unit;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::backend_choice::{chooses_redb, text_with_sqlite};
+use crate::ctl::host::drop_ins::for_instance;
+use crate::ctl::host::facts::files::FileListing;
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::facts::start::Space;
+use crate::ctl::host::facts::{programs, wrapper};
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::read_text;
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::NODE_PROGRAM;
+use crate::ctl::host::steps::legacy_files;
+use crate::ctl::host::wait::PATIENCE;
+use crate::format::Kind;
+use crate::format::entry::{Entry, Payload, Request};
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::migration::legacy::limits::{DataShape, limits};
+use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::summary::DataSummary;
+use crate::storage::log;
+
+pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
+
+pub(super) struct RollbackFacts {
+    pub(super) note: UpgradeNote,
+    pub(super) files: FileListing,
+    /// The paths at which a legacy program hides a packaged one.
+    pub(super) hiding_places: Vec<PathBuf>,
+    /// Whether the package has the path of the legacy program.
+    pub(super) is_program_overwritten: bool,
+    /// The files that must be edited, because they would override the backend that a drop-in chooses.
+    pub(super) files_that_choose_redb: Vec<PathBuf>,
+    pub(super) data: DataState,
+    pub(super) is_service_up: bool,
+    /// How long the other members may be silent.
+    pub(super) patience: Duration,
+}
+
+/// What the data directory holds.
+pub(super) enum DataState {
+    /// The legacy node has never been stopped.
+    InUseByLegacyNode,
+    /// The files of a legacy node on SQLite, and no others.
+    FitsLegacyNode,
+    /// Such files are ready, or half in place.
+    Swapping,
+    Empty,
+    /// Files that must be converted. The figures are missing if a start renames them at this moment.
+    ToConvert {
+        is_live_migration: bool,
+        figures: Option<Box<DataFigures>>,
+    },
+}
+
+pub(super) struct DataFigures {
+    pub(super) summary: DataSummary,
+    /// The writes of a live migration reach a state machine only with its copy, so it needs two.
+    pub(super) copies: u64,
+    pub(super) space: Space,
+    pub(super) shape: DataShape,
+}
+
+impl RollbackFacts {
+    /// Fails if the legacy node could not run again.
+    pub(super) fn read(note: &UpgradeNote, host: &HostFacts) -> Result<Self, CtlError> {
+        let mut facts = Self::read_files(note, host);
+        if host.running_legacy_node(&note.legacy.unit).is_none() {
+            facts.read_legacy_unit(host, false)?;
+            require_same_data(note, host)?;
+            host.note_bound_units(&note.new_unit(), &mut facts.note)?;
+            facts.data = DataState::read(&DataDir::new(&note.data_dir));
+        }
+        Ok(facts)
+    }
+
+    pub(super) fn read_files(note: &UpgradeNote, host: &HostFacts) -> Self {
+        let hiding_places = programs::hiding_places();
+        let service = host.node(&note.new_unit());
+        Self {
+            note: note.clone(),
+            files: FileListing::read(note.directories(&hiding_places)),
+            hiding_places,
+            is_program_overwritten: programs::is_packaged_node(&note.legacy.program),
+            files_that_choose_redb: Vec::new(),
+            data: DataState::InUseByLegacyNode,
+            is_service_up: service.is_some_and(|node| node.unit.is_up()),
+            patience: PATIENCE,
+        }
+    }
+
+    /// Fails if the legacy unit could not run on SQLite. If `will_keep_program`, an upgrade is about to copy
+    /// the program from its process.
+    pub(super) fn read_legacy_unit(
+        &mut self,
+        host: &HostFacts,
+        will_keep_program: bool,
+    ) -> Result<(), Refusal> {
+        self.require_legacy_files()?;
+        if !will_keep_program {
+            self.require_legacy_program()?;
+        }
+        self.note.legacy.listen = legacy_unit::check(&self.note, &self.files)?;
+        self.files_that_choose_redb = files_that_choose_redb(&self.note, &self.files, host)?;
+        Ok(())
+    }
+
+    pub(super) fn require_legacy_files(&self) -> Result<(), Refusal> {
+        let legacy = &self.note.legacy;
+        let is_present = |path: &Path| self.note.present_place(path, &self.files).is_some();
+        let gone = |path: &Path| Err(Refusal::LegacyFileGone(path.to_owned()));
+        let Some(unit_file) = &legacy.unit_file else {
+            return Err(Refusal::Overwritten("unit"));
+        };
+        // An upgrade may have given the unit a copy of its template.
+        if !is_present(unit_file) && !is_present(&for_instance(unit_file, &legacy.unit)) {
+            return gone(unit_file);
+        }
+        Ok(())
+    }
+
+    pub(super) fn require_legacy_program(&self) -> Result<(), Refusal> {
+        let program = &self.note.legacy.program;
+        if self.is_program_overwritten {
+            let kept = programs::kept_name(Path::new(NODE_PROGRAM));
+            if !self.files.has(&kept) {
+                return Err(Refusal::LegacyFileGone(kept));
+            }
+        } else if !self.files.has(program) && !self.files.has(&programs::kept_name(program)) {
+            return Err(Refusal::LegacyFileGone(program.clone()));
+        }
+        Ok(())
+    }
+}
+
+impl DataState {
+    fn read(dir: &DataDir) -> Self {
+        if legacy_files::is_swapping(dir) {
+            return Self::Swapping;
+        }
+        if legacy_files::suits_legacy_node(dir) {
+            return Self::FitsLegacyNode;
+        }
+        if !durable::has_node_data(dir.path()) {
+            return Self::Empty;
+        }
+        let is_live_migration = durable::exists(&dir.live_migration_unfinished());
+        let copies = 1 + u64::from(is_live_migration);
+        // The conversion checks again.
+        let summary = DataSummary::read(dir).ok().flatten();
+        let figures = summary.map(|summary| DataFigures {
+            copies,
+            space: Space::read(dir.path(), copies * summary.bytes_for_copy()),
+            shape: shape_of(&summary),
+            summary,
+        });
+        Self::ToConvert {
+            is_live_migration,
+            figures: figures.map(Box::new),
+        }
+    }
+}
+
+fn shape_of(data: &DataSummary) -> DataShape {
+    DataShape {
+        snapshot_bytes: data.legacy_snapshot_bytes(),
+        members: data.membership.nodes.len(),
+        most_pairs: most_pairs_in(&data.log),
+    }
+}
+
+/// The warnings of a rollback, for a legacy node that an undo may have put on SQLite.
+pub(in crate::ctl::host) fn legacy_limits(dir: &DataDir) -> Vec<String> {
+    match DataSummary::read(dir) {
+        Ok(Some(data)) if data.engine == Kind::Sqlite => {
+            let limits = limits(Kind::Sqlite, shape_of(&data));
+            limits.iter().map(|limit| format!("{limit}.")).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The pairs of the largest `SetMulti` in a Raft log, as far as it can be read beside its node.
+fn most_pairs_in(path: &Path) -> usize {
+    let Ok(stored) = StoredLog::peek(path) else {
+        return 0;
+    };
+    let mut most = 0;
+    let mut count = |entry: Entry| {
+        if let Payload::Normal(Request::SetMulti { pairs }) = &entry.payload {
+            most = most.max(pairs.len());
+        }
+    };
+    let _ = stored.for_each_entry(0, &mut count);
+    let in_wal = log::entries_in_wal(path, &stored.records, stored.last);
+    in_wal.into_iter().flatten().for_each(count);
+    most
+}
+
+/// What is left in the former directory of a service that has moved may be old.
+fn require_same_data(note: &UpgradeNote, host: &HostFacts) -> Result<(), Refusal> {
+    let service = host.node(&note.new_unit());
+    let Some(service) = service.filter(|it| note.is_complete && it.has_run) else {
+        return Ok(());
+    };
+    if durable::is_same_dir(&service.data_dir, &note.data_dir) {
+        return Ok(());
+    }
+    if durable::has_node_data(&note.data_dir) {
+        let (former, present) = (note.data_dir.display(), service.data_dir.display());
+        let reason = format!(
+            "they lead to {present}, but the upgrade left the data in {former}, and both hold a store. \
+             Overwrite neither. If the configuration was replaced by mistake, save any new keys (aspenctl \
+             export), set node.data_dir to {former}, and restart the node. Only if you have copied the \
+             data to {present} on purpose, set the old files in {former} aside"
+        );
+        let unit = note.new_unit();
+        return Err(Refusal::Settings { unit, reason });
+    }
+    Err(Refusal::DataMoved {
+        former: note.data_dir.clone(),
+        present: service.data_dir.clone(),
+    })
+}
+
+fn files_that_choose_redb(
+    note: &UpgradeNote,
+    listing: &FileListing,
+    host: &HostFacts,
+) -> Result<Vec<PathBuf>, Refusal> {
+    let legacy = &note.legacy;
+    let mut command = legacy.command.clone();
+    command
+        .variables
+        .insert(BACKEND_VARIABLE.into(), "sqlite".into());
+    let is_on_sqlite = |node: &wrapper::WrappedNode| {
+        let backend = node.launch.variables.get(BACKEND_VARIABLE);
+        backend.is_some_and(|it| it.to_ascii_lowercase().starts_with("sql"))
+    };
+    if is_on_sqlite(&wrapper::follow(&command, &|text| text)) {
+        return Ok(Vec::new());
+    }
+    let edited = wrapper::follow(&command, &text_with_sqlite);
+    let fixed = |file: &PathBuf, other| Refusal::FixedBackend {
+        unit: legacy.unit.clone(),
+        file: file.clone(),
+        other,
+    };
+    let mut files = edited.scripts.clone();
+    if command
+        .arguments
+        .iter()
+        .any(|word| word.contains(BACKEND_VARIABLE))
+    {
+        files.extend(legacy.unit_file.iter().chain(&legacy.drop_ins).cloned());
+    }
+    if let Some(file) = files.first().filter(|_| !is_on_sqlite(&edited)) {
+        return Err(fixed(file, None));
+    }
+    files.retain(|file| {
+        let aside = note.displaced(file).filter(|file| file.is_aside(listing));
+        read_text(aside.map_or(file, |file| &file.aside)).is_some_and(|text| chooses_redb(&text))
+    });
+    for other in host
+        .legacy_nodes()
+        .filter(|node| node.unit.name != legacy.unit)
+    {
+        if let Some(file) = other.setting_files().iter().find(|it| files.contains(it)) {
+            return Err(fixed(file, Some(other.unit.name.clone())));
+        }
+    }
+    Ok(files)
+}

@@ -1,0 +1,176 @@
+//! `aspenctl rollback`: `facts` reads the machine, `legacy_unit` tries that unit, and `plan` decides the
+//! steps. `via` has all members of a cluster go back, and `leader` asks how they fare then.
+
+mod facts;
+mod leader;
+mod legacy_unit;
+mod plan;
+#[cfg(test)]
+mod tests;
+pub(super) mod via;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+
+use self::facts::RollbackFacts;
+pub(super) use self::facts::legacy_limits;
+use self::via::RollbackPart;
+use crate::config::visible_path;
+use crate::ctl::consent::ConsentOptions;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::cluster::via::parse_template;
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::lock;
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::plan::{FactSheet, Plan};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::full_unit_name;
+use crate::ctl::host::steps::{DataStep, Step};
+use crate::ctl::host::summary;
+use crate::ctl::host::systemd::systemctl;
+use crate::fs::names::DataDir;
+use crate::migration::planner::standalone;
+
+const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
+    runs on each of the others, too. With --via 'ssh {host}', one command does that.";
+
+/// Options of `aspenctl rollback`.
+#[derive(Args, Debug)]
+pub(crate) struct RollbackOptions {
+    /// The unit of the node, legacy or packaged, if this machine has several
+    #[arg(long, value_name = "NAME")]
+    unit: Option<String>,
+    /// Do it on every member of a cluster, through this command, such as 'ssh {host}'
+    #[arg(long, value_name = "COMMAND", value_parser = parse_template, conflicts_with_all = ["unit", "id"])]
+    via: Option<String>,
+    /// The cluster file, if this machine is not a member
+    #[arg(long, value_name = "FILE", value_parser = visible_path(), requires = "via")]
+    cluster: Option<PathBuf>,
+    /// The id of the node, if this machine has several
+    #[arg(long)]
+    id: Option<u64>,
+    /// The part that --via has this member do
+    #[arg(long, hide = true)]
+    part: Option<RollbackPart>,
+    /// --via of release 0.5.0 sends this, and is told to upgrade
+    #[arg(long, hide = true, value_parser = ["check", "stop", "convert", "send", "receive", "finish"])]
+    stage: Option<String>,
+    #[command(flatten)]
+    consent: ConsentOptions,
+}
+
+/// Plans the steps that undo a failed rollback of the given legacy unit.
+pub(super) type PlanUndo = fn(&String) -> Result<Vec<Step>, CtlError>;
+
+pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Result<bool, CtlError> {
+    if options.stage.is_some() {
+        return Err(Refusal::EarlierController.into());
+    }
+    if let Some(template) = &options.via {
+        return via::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
+    }
+    let _lock = lock::share_host(&options.consent)?;
+    let unit = options.unit.as_deref().map(full_unit_name);
+    let host = HostFacts::read(unit.as_ref())?;
+    host.require_readable_notes()?;
+    let is_meant = |it: &&UpgradeNote| unit.as_ref().is_none_or(|unit| it.concerns(unit));
+    let mut candidates: Vec<_> = host.notes.iter().filter(is_meant).collect();
+    candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
+    match candidates.as_slice() {
+        [] => {
+            let named = host
+                .legacy_nodes()
+                .filter(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
+            // Members may share a host.
+            let legacy = named.min_by_key(|node| {
+                standalone::legacy_id(&DataDir::new(&node.data_dir)) != options.id
+            });
+            let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
+            let mut plan = Plan::nothing_to_do(&format!("{} is a legacy node", legacy.unit.name));
+            let mut has_leader = None;
+            if options.part == Some(RollbackPart::Leader) {
+                let mut addresses = legacy
+                    .process
+                    .iter()
+                    .flat_map(|process| &process.listens_on);
+                has_leader = addresses
+                    .find_map(leader::RaftMetrics::of)
+                    .map(|node| node.leads());
+            } else if options.part == Some(RollbackPart::Limits) {
+                plan.warnings = legacy_limits(&DataDir::new(&legacy.data_dir));
+            }
+            via::report_legacy_node(&mut plan, has_leader);
+            plan.carry_out(&options.consent, json, FactSheet::default)
+        }
+        [note] => {
+            let _lock = lock::take_node(&note.legacy.unit, &options.consent)?;
+            if let Some(part) = options.part {
+                let plan = via::plan_of_part(part, note, &host)?;
+                return plan.carry_out(&options.consent, json, FactSheet::default);
+            }
+            let facts = RollbackFacts::read(note, &host)?;
+            let mut plan = plan::plan(&facts, &host, Some(undo))?;
+            let needs_others =
+                |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
+            if plan.steps.iter().any(needs_others) {
+                plan.warnings.push(NEEDS_OTHERS.to_owned());
+            }
+            plan.carry_out(&options.consent, json, || summary(&facts.note, &host))
+        }
+        _ => {
+            let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();
+            Err(Refusal::SeveralNodes {
+                command: "rollback",
+                units,
+            }
+            .into())
+        }
+    }
+}
+
+/// The steps that undo a failed upgrade of the legacy unit `unit`.
+pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError> {
+    // systemd finds the saved copy of a transient unit only at a reload.
+    systemctl(&["daemon-reload"])?;
+    let host = HostFacts::read(Some(unit))?;
+    let Some(note) = host.note(unit) else {
+        return Ok(Vec::new());
+    };
+    Ok(plan::plan(&RollbackFacts::read(note, &host)?, &host, None)?.steps)
+}
+
+/// Why the legacy node of `note` could not be brought back after its upgrade, if it could not. If
+/// `will_keep_program`, the upgrade copies its program from its process.
+pub(super) fn problem(
+    note: &UpgradeNote,
+    host: &HostFacts,
+    will_keep_program: bool,
+) -> Option<String> {
+    let mut facts = RollbackFacts::read_files(note, host);
+    let refusal = facts.read_legacy_unit(host, will_keep_program).err()?;
+    Some(refusal.to_string())
+}
+
+fn summary(note: &UpgradeNote, host: &HostFacts) -> FactSheet {
+    let unit = &note.legacy.unit;
+    let listen = note.legacy.listen;
+    let mut sheet = FactSheet::new(format!("Done. The legacy node {unit} serves on {listen}."));
+    if note.listed_members() > 1 && leader::stays_missing_for(note) {
+        sheet = leader::without_leader(&format!("The legacy node {unit} runs on {listen}"));
+    }
+    if host.running_legacy_node(unit).is_none() {
+        summary::add_result(&mut sheet, &DataDir::new(&note.data_dir));
+    }
+    let mut upgrade = host.command_for("upgrade", unit);
+    if note.keeps_unit() {
+        upgrade += " --keep-unit";
+    }
+    sheet.add(
+        "forward",
+        &upgrade,
+        json!({"unit": unit, "listen": note.legacy.listen, "upgrade": upgrade}),
+    );
+    sheet
+}

@@ -1,0 +1,247 @@
+//! The plans of a rollback, from tables of facts.
+#![allow(clippy::unwrap_used)]
+
+use super::facts::{DataFigures, DataState, RollbackFacts};
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::note::KeptUnit;
+use crate::ctl::host::plan::Plan;
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
+use crate::ctl::host::step_names::{assert_order, assert_steps, assert_undone_up_to};
+use crate::format::Kind;
+use crate::migration::legacy::limits::DataShape;
+
+/// What an upgrade has left, for either name of the legacy unit.
+const UPGRADED: [&str; 7] = [
+    "/etc/aspen/config.toml",
+    "/etc/aspen/config.toml.before-upgrade",
+    "/usr/local/bin/aspen-node.legacy",
+    "aspen-node.service.before-upgrade",
+    "aspen-node.service.d/10-aspenctl-upgrade.conf",
+    "kv.service",
+    "kv.service.d/zz-aspenctl-guard.conf",
+];
+
+type Change = fn(&mut RollbackFacts);
+
+fn to_convert(members: &[u64], free: u64) -> DataState {
+    let figures = DataFigures {
+        summary: samples::data(Kind::Sqlite, members),
+        copies: 1,
+        space: samples::space(free),
+        shape: DataShape {
+            snapshot_bytes: 1000,
+            members: members.len(),
+            most_pairs: 1,
+        },
+    };
+    DataState::ToConvert {
+        is_live_migration: false,
+        figures: Some(Box::new(figures)),
+    }
+}
+
+fn upgraded(note: &str) -> RollbackFacts {
+    let note = samples::note(note);
+    RollbackFacts {
+        files: samples::files(&note, &UPGRADED),
+        hiding_places: vec![LEGACY_PROGRAM.into()],
+        is_program_overwritten: false,
+        is_service_up: true,
+        patience: std::time::Duration::ZERO,
+        files_that_choose_redb: Vec::new(),
+        data: to_convert(&[1, 2, 3][..note.listed_members()], 100),
+        note,
+    }
+}
+
+fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
+    let mut facts = upgraded(note);
+    change(&mut facts);
+    facts.require_legacy_files()?;
+    facts.require_legacy_program()?;
+    super::plan::plan(&facts, &HostFacts::default(), Some(|_| Ok(Vec::new())))
+}
+
+fn without(facts: &mut RollbackFacts, part: &str) {
+    let mut paths = UPGRADED.to_vec();
+    paths.retain(|path| !path.contains(part));
+    facts.files = samples::files(&facts.note, &paths);
+}
+
+#[test]
+fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
+    assert_steps(
+        &plan("aspen-node-upgraded", |_| {}).unwrap(),
+        &[
+            "Write /etc/aspen-upgrade/",
+            "Rename /usr/local/bin/aspen-node.legacy",
+            "Guard aspen-node.service",
+            "Disable aspen-node.service",
+            "Stop aspen-node.service",
+            "ConvertForLegacy",
+            "Swap",
+            "Give",
+            "Remove aspen-node.service.d/10-",
+            "Rename /etc/aspen/config.toml to",
+            "Rename /etc/aspen/config.toml.before-upgrade",
+            "Rename aspen-node.service.before-upgrade",
+            "Write aspen-node.service.d/zz-aspenctl-rollback.env",
+            "Write aspen-node.service.d/zz-aspenctl-rollback.conf",
+            "Unguard aspen-node.service",
+            "Enable aspen-node.service",
+            "Start aspen-node.service",
+            "AwaitLegacy",
+            "Rename /etc/aspen-upgrade/aspen-node.service.json",
+        ],
+    );
+}
+
+#[test]
+fn the_data_of_a_kept_unit_is_converted_while_that_unit_runs_without_a_node() {
+    let unmounted = plan("kv-upgraded", |facts| {
+        facts.note.kept_unit = Some(KeptUnit::default());
+        facts.data = DataState::Empty;
+    });
+    assert_order(
+        &unmounted.unwrap(),
+        &[
+            "Guard kv",
+            "Stop kv",
+            "Remove",
+            "Guard kv",
+            "Start kv",
+            "ConvertForLegacy",
+            "Swap",
+            "Stop kv",
+            "Unguard kv",
+            "Start kv",
+        ],
+        &["Stop aspen-node", "Enable", "Disable", "Rename /etc/aspen/"],
+    );
+}
+
+#[test]
+fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
+    let cases: [(&str, Change, &[&str], &[&str]); 8] = [
+        (
+            "kv-upgraded",
+            |_| {},
+            &[
+                "Stop aspen-node",
+                "Unguard aspen-node",
+                "Unguard kv",
+                "Start kv",
+            ],
+            &["Guard kv"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| without(facts, "guard"),
+            &["Guard kv", "Stop kv", "ConvertForLegacy"],
+            &[],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::InUseByLegacyNode,
+            &["Unguard kv"],
+            &["Stop", "Start", "ConvertForLegacy"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::Swapping,
+            &["Swap"],
+            &["ConvertForLegacy"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::FitsLegacyNode,
+            &["Give"],
+            &["ConvertForLegacy", "Swap"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.files_that_choose_redb = vec!["/opt/run".into()],
+            &["ChooseSqlite", "Unguard kv"],
+            &[],
+        ),
+        (
+            "cluster-upgraded-2",
+            |_| {},
+            &["Stop", "ExchangeLegacyFiles", "Swap"],
+            &["ConvertForLegacy"],
+        ),
+        (
+            "cluster-rollback-interrupted-2",
+            |facts| facts.data = DataState::Swapping,
+            &["Swap"],
+            &["ExchangeLegacyFiles"],
+        ),
+    ];
+    for (note, change, present, absent) in cases {
+        assert_order(&plan(note, change).unwrap(), present, absent);
+    }
+}
+
+#[test]
+fn a_rollback_that_could_not_end_is_refused() {
+    let cases: [(&str, Change, &str); 8] = [
+        (
+            "kv-upgraded",
+            |facts| without(facts, "kv.service"),
+            "kv.service, which is gone",
+        ),
+        (
+            "kv-upgraded",
+            |facts| without(facts, "legacy"),
+            "aspen-node, which is gone",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.is_program_overwritten = true,
+            "/usr/bin/aspen-node.legacy",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.note.legacy.unit_file = None,
+            "has overwritten",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::Empty,
+            "no state machine",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = to_convert(&[1], 99),
+            "Make room",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = to_convert(&[1, 2], 100),
+            "upgraded alone",
+        ),
+        (
+            "cluster-upgraded-1",
+            |facts| facts.data = to_convert(&[1, 2], 100),
+            "members [1, 2] now",
+        ),
+    ];
+    for (note, change, part) in cases {
+        let refusal = plan(note, change).err().unwrap().to_string();
+        assert!(refusal.contains(part), "{part}: {refusal}");
+    }
+}
+
+#[test]
+fn a_failure_is_undone_unless_other_members_may_rely_on_this_one() {
+    let cases: [(&str, Change, Option<&str>); 4] = [
+        ("kv-upgraded", |_| {}, Some("AwaitLegacy")),
+        ("kv-upgraded", |facts| facts.is_service_up = false, None),
+        ("cluster-upgraded-1", |_| {}, Some("Stop")),
+        ("cluster-rollback-interrupted-1", |_| {}, None),
+    ];
+    for (note, change, last) in cases {
+        assert_undone_up_to(&plan(note, change).unwrap(), last);
+    }
+}

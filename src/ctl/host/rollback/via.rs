@@ -1,0 +1,367 @@
+//! The rollback of a cluster with `--via`. All members run the ordinary rollback at the same time, and pass
+//! the data among themselves.
+//!
+//! They pause before they put the new files in place, until all have them. Up to then, a failure of one
+//! member is undone without a change to the data of any.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::facts::{DataState, RollbackFacts};
+use super::leader;
+use crate::ctl::consent::ConsentOptions;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::cluster::file;
+use crate::ctl::host::cluster::via::{MemberReports, RemoteHosts};
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::plan::{FactSheet, Plan, Undo};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::reports::{
+    MEMBER_FAILURE, has_steps, members_with, plan_of, remote_step, upgrade_arguments,
+};
+use crate::ctl::host::service::PackagedService;
+use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
+use crate::fs::names::DataDir;
+
+/// All members begin together, so one that is silent for longer than a stop takes has failed. The cluster
+/// is down meanwhile.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What `--via` has a member do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum RollbackPart {
+    /// The whole plan, for a dry run.
+    Check,
+    /// The steps until the member has the files for the legacy release.
+    Prepare,
+    /// Removes those files again.
+    Discard,
+    /// The other steps.
+    Finish,
+    /// Says whether the legacy node leads.
+    Leader,
+    /// Warns of the limits that the legacy node has.
+    Limits,
+}
+
+/// How far a member has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum MemberState {
+    NeedsFiles,
+    /// They lie beside its own.
+    HasFiles,
+    /// They are in place, at least in part.
+    Swapped,
+    /// It is a legacy node.
+    Runs,
+}
+
+/// What a member reports.
+#[derive(Debug, Serialize, Deserialize)]
+struct MemberFacts {
+    state: MemberState,
+    has_leader: Option<bool>,
+}
+
+pub(super) fn report_legacy_node(plan: &mut Plan, has_leader: Option<bool>) {
+    let state = MemberState::Runs;
+    plan.found
+        .add_fields(json!(MemberFacts { state, has_leader }));
+}
+
+pub(super) fn run_on_all(
+    template: &str,
+    file: Option<&Path>,
+    consent: &ConsentOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let file = match file {
+        Some(path) => file::read(path)?,
+        // The note has the legacy members. It is gone once this member is back.
+        None => match UpgradeNote::read_all()
+            .0
+            .iter()
+            .find_map(UpgradeNote::cluster_file)
+        {
+            Some(noted) => noted,
+            None if !nix::unistd::geteuid().is_root() => {
+                let reason =
+                    "only root can read this member's cluster file; name a copy with --cluster";
+                return Err(CtlError::Usage(reason.to_owned()));
+            }
+            None => file::read(&PackagedService::default().cluster_file())?,
+        },
+    };
+    let remotes = RemoteHosts::of_file(template, &file);
+    read_and_plan(&remotes)?.carry_out(consent, json, || summary(&remotes))
+}
+
+fn has_no_leader(remotes: &RemoteHosts) -> bool {
+    leader::stays_missing(|| {
+        let reports = remotes.try_dry_run::<MemberFacts>("rollback --part leader");
+        let reports = reports.unwrap_or_default().into_values();
+        reports
+            .filter_map(|report| report.found.has_leader)
+            .collect()
+    })
+}
+
+/// What a rollback would have said about the legacy cluster that an undo has brought back.
+pub(in crate::ctl::host) fn warnings_after_undo(remotes: &RemoteHosts) -> Vec<String> {
+    let reports = remotes.try_dry_run::<MemberFacts>("rollback --part limits");
+    let mut warnings = plan_of(remotes, &reports.unwrap_or_default(), "rollback").warnings;
+    if has_no_leader(remotes) {
+        warnings.push(format!(
+            "the cluster has no leader, so it takes no writes yet: {}.",
+            leader::ADVICE
+        ));
+    }
+    warnings
+}
+
+fn summary(remotes: &RemoteHosts) -> FactSheet {
+    let what_runs = "The legacy nodes run, all with the same data";
+    if has_no_leader(remotes) {
+        return leader::without_leader(what_runs);
+    }
+    FactSheet::new(format!("Done. {what_runs}."))
+}
+
+pub(in crate::ctl::host) fn read_and_plan(remotes: &RemoteHosts) -> Result<Plan, CtlError> {
+    Ok(plan(remotes, &remotes.dry_run("rollback --part check")?)?)
+}
+
+fn with_state(reports: &MemberReports<MemberFacts>, states: &[MemberState]) -> Vec<u64> {
+    members_with(reports, |report| states.contains(&report.found.state))
+}
+
+fn plan(remotes: &RemoteHosts, reports: &MemberReports<MemberFacts>) -> Result<Plan, Refusal> {
+    use MemberState::{HasFiles, NeedsFiles};
+    let mut plan = plan_of(remotes, reports, "rollback");
+    let without_files = with_state(reports, &[NeedsFiles]);
+    let unchanged = with_state(reports, &[NeedsFiles, HasFiles]);
+    if !without_files.is_empty() {
+        if unchanged.len() == reports.len() {
+            plan.add_all(discard_step(remotes, reports));
+        } else if unchanged == without_files {
+            // Some have gone on, and none is left that could pass their files to the others.
+            return Err(Refusal::UpgradeUnfinished);
+        }
+        let what = "Stop all members, and give each the data of the most advanced one,";
+        plan.add_all(remote_step(
+            remotes,
+            unchanged,
+            "rollback --part prepare",
+            what,
+        ));
+    }
+    let ids = members_with(reports, has_steps);
+    plan.add_all(remote_step(
+        remotes,
+        ids,
+        "rollback --part finish",
+        "Start the legacy nodes",
+    ));
+    if without_files.len() == reports.len() {
+        let remotes = remotes.clone();
+        let undo = Undo::Opposite(Box::new(move || undo(&remotes)));
+        let outcome = "the cluster runs this release again, unless most legacy nodes have started";
+        plan.undo_steps_so_far(undo, outcome.to_owned());
+    }
+    Ok(plan)
+}
+
+fn discard_step(
+    remotes: &RemoteHosts,
+    reports: &MemberReports<MemberFacts>,
+) -> Option<ClusterStep> {
+    let ids = with_state(reports, &[MemberState::HasFiles]);
+    remote_step(
+        remotes,
+        ids,
+        "rollback --part discard",
+        "Discard the files for the legacy release",
+    )
+}
+
+/// All members must go forward on the same kind of files. So if one lacks those for the legacy release,
+/// the others discard theirs before any node starts. None has begun to swap then.
+fn begin_undo(
+    remotes: &RemoteHosts,
+    reports: &MemberReports<MemberFacts>,
+) -> Result<Vec<Step>, CtlError> {
+    let started = with_state(reports, &[MemberState::Runs]);
+    if 2 * started.len() > reports.len() {
+        let reason = format!(
+            "the legacy nodes on {} run already.",
+            remotes.hosts_of(&started)
+        );
+        return Err(CtlError::Transient(reason));
+    }
+    if with_state(reports, &[MemberState::NeedsFiles]).is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(Vec::from_iter(
+        discard_step(remotes, reports).map(Step::from),
+    ))
+}
+
+fn undo(remotes: &RemoteHosts) -> Result<Vec<Step>, CtlError> {
+    let mut steps = begin_undo(remotes, &remotes.dry_run("rollback --part check")?)?;
+    // The cluster has its addresses already, and may no longer take the tokens in the file.
+    let arguments = &format!("{} --keep-credentials", upgrade_arguments(false));
+    let ids = members_with(
+        &remotes.dry_run::<serde::de::IgnoredAny>(arguments)?,
+        has_steps,
+    );
+    let start = remote_step(remotes, ids, arguments, "Start this release again");
+    steps.extend(start.map(Step::from));
+    Ok(steps)
+}
+
+/// No part has an undo: the command with `--via` decides for all members.
+pub(super) fn plan_of_part(
+    part: RollbackPart,
+    note: &UpgradeNote,
+    host: &HostFacts,
+) -> Result<Plan, CtlError> {
+    let mut note = note.clone();
+    let state = state_of(&note, host);
+    if let Some(member) = &mut note.member {
+        match part {
+            RollbackPart::Finish => member.has_shared_files = true,
+            RollbackPart::Discard => {
+                member.has_shared_files = false;
+                member.awaited.clear();
+            }
+            RollbackPart::Check
+            | RollbackPart::Prepare
+            | RollbackPart::Leader
+            | RollbackPart::Limits => {}
+        }
+    }
+    if part == RollbackPart::Discard {
+        let mut plan = Plan::default();
+        plan.add(FileStep::save(
+            &note,
+            false,
+            "Note that this member needs the files",
+        ));
+        plan.add(DataStep::DiscardLegacyFiles(DataDir::new(&note.data_dir)));
+        return Ok(plan);
+    }
+    let mut facts = RollbackFacts::read(&note, host)?;
+    facts.patience = PATIENCE;
+    // Its own files would suit its legacy node, but the others may have gone on without it.
+    if part == RollbackPart::Prepare
+        && matches!(facts.data, DataState::FitsLegacyNode)
+        && note.listed_members() > 1
+    {
+        facts.data = DataState::ToConvert {
+            is_live_migration: false,
+            figures: None,
+        };
+    }
+    let mut plan = super::plan::plan(&facts, host, None)?;
+    MEMBER_FAILURE.clone_into(&mut plan.after_failure);
+    plan.found.add_fields(json!(MemberFacts {
+        state,
+        has_leader: None
+    }));
+    if part == RollbackPart::Prepare {
+        let swap = plan
+            .steps
+            .iter()
+            .position(|step| matches!(step, Step::Data(DataStep::Swap(_))));
+        plan.steps.truncate(swap.unwrap_or(0));
+    }
+    Ok(plan)
+}
+
+fn state_of(note: &UpgradeNote, host: &HostFacts) -> MemberState {
+    let dir = DataDir::new(&note.data_dir);
+    if host.running_legacy_node(&note.legacy.unit).is_some() {
+        MemberState::Runs
+    } else if legacy_files::has_begun_to_swap(&dir) {
+        MemberState::Swapped
+    } else if legacy_files::is_swapping(&dir) {
+        MemberState::HasFiles
+    } else if note.has_shared_files() {
+        MemberState::Swapped
+    } else {
+        MemberState::NeedsFiles
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::MemberState::{HasFiles, NeedsFiles, Runs, Swapped};
+    use super::*;
+    use crate::ctl::host::samples;
+    use crate::ctl::host::step_names::{names, undone};
+
+    fn reports(states: [MemberState; 3]) -> MemberReports<MemberFacts> {
+        let mut reports = samples::reports(states.map(|state| MemberFacts {
+            state,
+            has_leader: None,
+        }));
+        for report in reports
+            .values_mut()
+            .filter(|report| report.found.state == Runs)
+        {
+            report.steps.clear();
+        }
+        reports
+    }
+
+    fn parts(steps: &[Step]) -> String {
+        names(steps).join("; ").replace("rollback --part ", "")
+    }
+
+    #[test]
+    fn no_legacy_node_starts_before_all_members_have_the_same_files() {
+        for (states, expected, undone_steps) in [
+            ([NeedsFiles; 3], "[1, 2, 3] prepare; [1, 2, 3] finish", 2),
+            (
+                [NeedsFiles, HasFiles, HasFiles],
+                "[2, 3] discard; [1, 2, 3] prepare; [1, 2, 3] finish",
+                0,
+            ),
+            (
+                [NeedsFiles, HasFiles, Swapped],
+                "[1, 2] prepare; [1, 2, 3] finish",
+                0,
+            ),
+            ([HasFiles; 3], "[1, 2, 3] finish", 0),
+            ([Runs, Swapped, HasFiles], "[2, 3] finish", 0),
+            ([Runs; 3], "", 0),
+        ] {
+            let plan = plan(&samples::remotes(), &reports(states)).unwrap();
+            assert_eq!(parts(&plan.steps), expected);
+            assert_eq!(undone(&plan), undone_steps, "{states:?}");
+        }
+        for states in [[NeedsFiles, Runs, Runs], [NeedsFiles, NeedsFiles, Swapped]] {
+            let planned = plan(&samples::remotes(), &reports(states));
+            assert!(matches!(planned, Err(Refusal::UpgradeUnfinished)));
+        }
+    }
+
+    #[test]
+    fn an_undo_leaves_all_members_on_the_same_files_and_spares_a_legacy_quorum() {
+        for (states, expected) in [
+            ([NeedsFiles, HasFiles, HasFiles], Some("[2, 3] discard")),
+            ([Runs, Swapped, HasFiles], Some("")),
+            ([Runs, Runs, HasFiles], None),
+        ] {
+            let steps = begin_undo(&samples::remotes(), &reports(states)).ok();
+            assert_eq!(steps.as_deref().map(parts).as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Adds to `aspenctl status` what systemd and the files of this machine know. It changes nothing.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::cluster::dialled;
+use super::cluster::survey::api_of;
+use super::facts::nodes::HostFacts;
+use super::service::PackagedService;
+use super::systemd::unit_file::UnitSettings;
+use super::systemd::{self, UnitFacts};
+use super::unit_paths::NamedPath;
+use super::{drop_ins, environment, unit_paths};
+use crate::config::known_members::KnownMembers;
+use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::ctl::ConnectionOptions;
+use crate::ctl::commands::status::{LocalFacts, status};
+use crate::ctl::connection::client::Client;
+use crate::ctl::connection::endpoints::Endpoints;
+use crate::ctl::error::CtlError;
+use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
+use crate::migration::planner::prior_data::NIGHTLY_BACKUPS;
+use crate::migration::summary::{DataSummary, stored_identity};
+use crate::os::exit::Exit;
+use crate::telemetry::Chain;
+
+/// systemd's own exit code, for example if a directory in `BindPaths=` is missing.
+const SANDBOX_FAILED: u8 = 226;
+
+pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
+    let service = environment::local_service().filter(|_| Endpoints::are_local(connection));
+    let local = service.as_ref().map(local_facts).unwrap_or_default();
+    let local_service = || describe_services(service.as_ref()?);
+    let client = Client::new(connection, environment::of_local_node);
+    let error = match client.and_then(|client| status(&client, &local, local_service, json)) {
+        Err(
+            error @ (CtlError::Usage(_)
+            | CtlError::Refused {
+                status: 401 | 403, ..
+            }),
+        ) => return Err(error),
+        Err(error) => error,
+        done => return done,
+    };
+    let Some(services) = local_service() else {
+        return Err(error);
+    };
+    let failure = match &error {
+        CtlError::NoResponse(_) => format!("no node answers: {}", error.node_message()),
+        error => Chain(error).to_string(),
+    };
+    let backup = local
+        .failed_backup
+        .map(|problem| problem + "\n")
+        .unwrap_or_default();
+    Err(CtlError::Partial {
+        message: format!("{failure}\n{backup}{services}"),
+        exit: error.exit(),
+    })
+}
+
+fn local_facts(service: &PackagedService) -> LocalFacts {
+    let known = KnownMembers::read(&service.config_file());
+    let mut facts = LocalFacts {
+        known_addresses: known.lines().map(api_of).collect(),
+        cluster_file: Some(service.cluster_file()),
+        ..LocalFacts::default()
+    };
+    let names = [
+        service.unit(),
+        service.unit().replacen("aspen-node", "aspen-backup", 1),
+    ];
+    let units = UnitFacts::of_all(&names).unwrap_or_default();
+    let [node, backup] = units.as_slice() else {
+        return facts;
+    };
+    if node.has_ended()
+        && let Some(dir) = data_dir(node).map(DataDir::new)
+    {
+        let in_log = stored_identity(&dir).map(|identity| identity.cluster_id);
+        facts.stopped_cluster = in_log.or_else(|| DataSummary::read(&dir).ok()??.cluster_id);
+    }
+    if backup.active_state == "failed" {
+        facts.failed_backup = Some(format!(
+            "the last nightly backup on this machine has failed; journalctl -u {0} says why. Once the node \
+             is healthy, run: systemctl start {0}",
+            shell_quote::word(&backup.name)
+        ));
+    }
+    facts
+}
+
+/// Describes the service that was `asked`. If that is neither started nor enabled, the node may have another
+/// unit, and the advice to start this one would be wrong.
+fn describe_services(asked: &PackagedService) -> Option<String> {
+    let own = UnitFacts::of(&asked.unit()).ok()?;
+    let mut host = HostFacts::default();
+    if is_root() {
+        host = HostFacts::read(None).ok()?;
+    }
+    let mut unpackaged = describe_unpackaged(&host, asked);
+    if let Some(text) = unpackaged.remove(&own.name) {
+        return Some(text);
+    }
+    let mut units = Vec::new();
+    if !is_in_use(&own) && asked.instance.is_none() {
+        if !unpackaged.is_empty() {
+            return Some(Vec::from_iter(unpackaged.into_values()).join("\n"));
+        }
+        units = UnitFacts::of_all(&systemd::service_names().ok()?).ok()?;
+        units.retain(|unit| is_in_use(unit) && runs_node(unit));
+    }
+    if units.is_empty() && own.load_state != "not-found" {
+        units.push(own);
+    }
+    let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked, &host)));
+    (!texts.is_empty()).then(|| texts.join("\n"))
+}
+
+/// The legacy nodes, the unfinished upgrades and the kept units, by the name of the unit that is to serve.
+fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<String, String> {
+    let mut texts = BTreeMap::new();
+    for node in host.legacy_nodes() {
+        let name = &node.unit.name;
+        let mut text = format!("The legacy node {name} {}.", state_of(&node.unit));
+        if durable::exists(&DataDir::new(&node.data_dir).redb()) {
+            text += " Do not start or restart it on redb, which can lose writes.";
+        }
+        text += &format!(
+            "\n  To upgrade it, run: {}",
+            host.command_for("upgrade", name)
+        );
+        texts.insert(name.clone(), text);
+    }
+    for note in &host.notes {
+        let name = &note.legacy.unit;
+        if !note.is_complete {
+            let advice = format!(
+                "Run that command again, or: {}",
+                host.command_for("upgrade", name)
+            );
+            let text = format!(
+                "The upgrade or rollback of {name} is unfinished. No write is lost.\n  {advice}"
+            );
+            texts.insert(note.new_unit(), text);
+        } else if note.keeps_unit()
+            && let Ok(unit) = UnitFacts::of(name)
+        {
+            let text = if unit.active_state == "active" {
+                format!(
+                    "{name} is running.\n  To ask it, run: aspenctl --endpoint {} status",
+                    dialled(note.listen)
+                )
+            } else {
+                describe(&unit, asked, host)
+            };
+            texts.insert(note.new_unit(), text);
+        }
+    }
+    texts
+}
+
+fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
+}
+
+/// A legacy unit, which reports no readiness, may have failed when it was replaced.
+fn is_in_use(unit: &UnitFacts) -> bool {
+    let is_this_release = unit.reports_readiness || has_refused_data(unit);
+    unit.is_up() || unit.is_enabled || unit.active_state == "failed" && is_this_release
+}
+
+fn has_refused_data(unit: &UnitFacts) -> bool {
+    unit.exit_code == Exit::Data.code()
+}
+
+fn runs_node(unit: &UnitFacts) -> bool {
+    let settings = UnitSettings::read(unit.files());
+    settings
+        .last("ExecStart")
+        .is_some_and(|command| command.value.contains("/aspen-node"))
+}
+
+fn data_dir(unit: &UnitFacts) -> Option<PathBuf> {
+    let service = PackagedService::named(&unit.name)?;
+    let mut variables = environment::of_service(&service);
+    if variables.is_empty() {
+        return None;
+    }
+    variables.insert("STATE_DIRECTORY".into(), service.state_dir().into());
+    let loaded = LoadedConfig::of_local_node(variables, Path::new(DEFAULT_FILE)).ok()?;
+    Some(loaded.settings.node.data_dir)
+}
+
+fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> String {
+    let mut lines = vec![format!("{} {}.", unit.name, state_of(unit))];
+    let dir = data_dir(unit);
+    if let Some(dir) = &dir {
+        lines[0] += &format!(" Its data directory is {}.", dir.display());
+    }
+    let is_guarded = durable::exists(&drop_ins::guard_file(&unit.name));
+    // After a restore or a repair, the advice in the node's last message is out of date.
+    if unit.has_ended()
+        && !is_guarded
+        && [Exit::Data.code(), Exit::NoInput.code()].contains(&unit.exit_code)
+        && let Some(node) = host.node(&unit.name)
+        && unit.has_failed_before_change_of(&DataDir::new(&node.data_dir).sqlite())
+    {
+        let name = shell_quote::word(&unit.name);
+        lines.push(format!(
+            "Its data has changed since then. To start it, run: systemctl start {name}"
+        ));
+        return lines.join("\n  ");
+    }
+    let reason = match unit.status_text.strip_prefix("Failed: ") {
+        Some(reason) => reason.to_owned(),
+        None if !unit.has_ended() => unit.status_text.clone(),
+        None if unit.active_state == "inactive" => String::new(),
+        // A unit of the operator's may not take the node's status line.
+        None if has_refused_data(unit) && !unit.reports_readiness => unit.last_words(),
+        // The node was killed, or never ran. What it has said last is no reason.
+        None => unit.failure_messages().unwrap_or_default(),
+    };
+    let mut missing = Vec::new();
+    let mut hidden = None;
+    if unit.has_ended() && is_root() {
+        missing = unit_paths::missing(unit);
+        hidden = dir
+            .as_ref()
+            .and_then(|dir| unit_paths::describe_hidden(unit, dir));
+    }
+    // The node's own message may take data that it cannot see for lost.
+    let reason = hidden.unwrap_or(reason);
+    lines.extend(reason.lines().map(str::to_owned));
+    lines.extend(missing.iter().map(NamedPath::describe_missing));
+    // If a command before the node's own has failed, or a mount, the unit has no exit code.
+    let lacks_data_dir = dir
+        .as_ref()
+        .is_some_and(|dir| missing.iter().any(|named| dir.starts_with(&named.path)));
+    if is_guarded {
+        lines.push(
+            "An unfinished command of aspenctl keeps it from starting. Run that command again."
+                .into(),
+        );
+    } else if unit.has_ended() && !is_root() {
+        // Only root can tell whether a start is safe.
+        lines.push("For the next step, run this command as root.".into());
+    } else if (lacks_data_dir || [Exit::NoInput.code(), SANDBOX_FAILED].contains(&unit.exit_code))
+        // A node that has refused to start empty names its data, or the right restore, itself.
+        && !reason.contains(names::START_EMPTY)
+        && dir.is_some_and(|dir| has_lost_all(&dir))
+    {
+        let instance = PackagedService::named(&unit.name).and_then(|service| service.instance);
+        let backups = Path::new(NIGHTLY_BACKUPS).join(instance.unwrap_or_default());
+        lines.push(format!(
+            "No data is left there. Check that its disk is mounted. If the data is gone for good, see \"Lost \
+             disk\" in operate/disaster-recovery.md; on a single node, run: aspenctl restore --from \
+             {} --replace --unit {}",
+            shell_quote::path(&backups),
+            shell_quote::word(&unit.name)
+        ));
+    } else if unit.has_ended() {
+        lines.extend(how_to_start(unit));
+    } else if unit.name != asked.unit() {
+        lines.push(match PackagedService::named(&unit.name) {
+            Some(service) => format!(
+                "To ask it, run: ASPEN_CONFIG={} aspenctl status",
+                shell_quote::path(&service.config_file())
+            ),
+            None => "To ask it, name its address with --endpoint.".to_owned(),
+        });
+    } else if unit.active_state == "active" {
+        lines.push("If it has another address, name that with --endpoint.".to_owned());
+    }
+    lines.join("\n  ")
+}
+
+/// Only root may look into the directory.
+fn has_lost_all(dir: &Path) -> bool {
+    let files = DataDir::new(dir).data_files();
+    is_root() && !files.iter().any(|file| durable::exists(file))
+}
+
+fn state_of(unit: &UnitFacts) -> &'static str {
+    match unit.active_state.as_str() {
+        "inactive" if unit.is_masked() => "is masked",
+        "inactive" => "is stopped",
+        "failed" => "has failed",
+        _ if unit.has_ended() => "has failed, and systemd keeps restarting it",
+        "activating" => "is starting",
+        "deactivating" => "is stopping",
+        _ => "is running",
+    }
+}
+
+/// `None` if systemd starts the node, or the command in the node's own message does.
+fn how_to_start(unit: &UnitFacts) -> Option<String> {
+    let name = shell_quote::word(&unit.name);
+    let has_exited_with = |exits: &[Exit]| exits.iter().any(|exit| exit.code() == unit.exit_code);
+    if unit.is_up() || has_exited_with(&[Exit::Data]) && unit.status_text.contains("aspenctl ") {
+        return None;
+    }
+    Some(if unit.is_masked() {
+        format!("To allow its start, run: systemctl unmask {name}")
+    } else if unit.active_state == "inactive"
+        || has_exited_with(&[Exit::Data, Exit::NoInput, Exit::Permission, Exit::Config])
+    {
+        format!("To start it, run: systemctl start {name}")
+    } else {
+        // After other failures, systemd has restarted it until it reached its limit of starts.
+        format!(
+            "To start it, run `systemctl reset-failed {name}`, and then: systemctl start {name}"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_to_start_is_given_only_where_it_works() {
+        for (state, exit_code, said, expected) in [
+            ("inactive", 0, "Stopping", Some("run: systemctl start")),
+            ("failed", 78, "Failed: a typo", Some("run: systemctl start")),
+            ("failed", 74, "Failed: no space", Some("reset-failed")),
+            ("failed", 65, "Failed: Run: aspenctl repair", None),
+            ("activating", 74, "Failed: no space", None),
+        ] {
+            let mut unit = UnitFacts::default();
+            unit.active_state = state.to_owned();
+            unit.exit_code = exit_code;
+            unit.status_text = said.to_owned();
+            let advice = how_to_start(&unit);
+            assert_eq!(advice.is_some(), expected.is_some(), "{said}");
+            assert!(
+                advice
+                    .unwrap_or_default()
+                    .contains(expected.unwrap_or_default()),
+                "{said}"
+            );
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Which nodes of the machine an upgrade could work on, or why there is none.
+
+use serde_json::json;
+
+use super::member::MemberFacts;
+use super::stage::{is_disturbed, require_usable_config};
+use super::{legacy_node, set_up, to_sqlite};
+use crate::ctl::error::CtlError;
+use crate::ctl::host::drop_ins;
+use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::plan::Plan;
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::systemd::UnitFacts;
+use crate::fs::{durable, shell_quote};
+use crate::os::exit::Exit;
+
+/// A node that is not yet where an upgrade leads.
+pub(super) enum Upgradable<'a> {
+    Legacy(&'a FoundNode),
+    /// An upgrade or a rollback has begun.
+    Unfinished(&'a UpgradeNote),
+    /// An upgrade was complete, but the service has lost its configuration file, or the legacy unit is back.
+    Disturbed(&'a UpgradeNote),
+    OnRedb(&'a FoundNode),
+}
+
+impl Upgradable<'_> {
+    pub(super) fn unit(&self) -> &str {
+        match self {
+            Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
+            Self::Unfinished(note) | Self::Disturbed(note) => &note.legacy.unit,
+        }
+    }
+
+    pub(super) fn id(&self) -> Option<u64> {
+        match self {
+            Self::Legacy(node) => legacy_node::translate(node)
+                .ok()
+                .map(|(translation, _)| legacy_node::node_id(node, &translation)),
+            Self::Unfinished(note) | Self::Disturbed(note) => Some(note.node_id),
+            Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
+        }
+    }
+
+    pub(super) fn is_named(&self, unit: &str) -> bool {
+        match self {
+            Self::Unfinished(note) | Self::Disturbed(note) => note.concerns(unit),
+            _ => self.unit() == unit,
+        }
+    }
+}
+
+pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
+    let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
+    let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
+    for note in &facts.notes {
+        let unit = &note.legacy.unit;
+        // With the service's drop-in, the unit is no longer the legacy one, whatever runs in it.
+        let is_free = !durable::exists(&drop_ins::guard_file(unit))
+            && !durable::exists(&drop_ins::data_access_file(unit))
+            && !durable::exists(&drop_ins::kept_unit_file(unit));
+        // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
+        if let Some(node) = facts.running_legacy_node(unit)
+            && is_free
+        {
+            found.push(Upgradable::Legacy(node));
+        } else if !note.is_complete {
+            found.push(Upgradable::Unfinished(note));
+        } else if is_disturbed(note, facts) {
+            found.push(Upgradable::Disturbed(note));
+        } else {
+            continue;
+        }
+        taken_dirs.push(&note.data_dir);
+    }
+    let own = facts
+        .nodes
+        .iter()
+        .filter(|node| !node.is_legacy && !taken_dirs.contains(&&node.data_dir));
+    found.extend(
+        own.filter(|node| to_sqlite::is_due(node))
+            .map(Upgradable::OnRedb),
+    );
+    found
+}
+
+/// "Nothing to do" must not hide that an upgraded node is down, or will be after its next start.
+pub(super) fn require_upgrades_work(facts: &HostFacts, unit: Option<&str>) -> Result<(), Refusal> {
+    let is_meant = |note: &&UpgradeNote| unit.is_none_or(|unit| note.concerns(unit));
+    for note in facts.notes.iter().filter(is_meant) {
+        let Some(node) = facts.node(&note.new_unit()) else {
+            continue;
+        };
+        if node.unit.has_failed() {
+            let name = shell_quote::word(&node.unit.name);
+            let reason = format!(
+                "{name} is upgraded, but has failed. It says:\n    {}\nRemove the cause, and run: \
+                 systemctl reset-failed {name} && systemctl restart {name}",
+                node.unit.last_words().replace('\n', "\n    ")
+            );
+            return Err(Refusal::Start {
+                reason,
+                exit: Exit::Config,
+            });
+        }
+        // The files of a kept unit may exist only while it runs.
+        if !note.keeps_unit() {
+            require_usable_config(node)?;
+        }
+    }
+    Ok(())
+}
+
+/// Says why there is nothing to upgrade. That is no error if the upgrade is done.
+pub(super) fn without_candidate(facts: &HostFacts, unit: Option<&str>) -> Result<Plan, CtlError> {
+    let mut unsupervised = facts.unsupervised.iter();
+    if let Some(process) = unsupervised.find(|it| unit.is_none() || it.unit.as_deref() == unit) {
+        let data_dir = process.data_dir.clone();
+        return Err(Refusal::Unsupervised {
+            pid: process.pid,
+            data_dir,
+        }
+        .into());
+    }
+    let mut broken = facts.broken_units.iter();
+    let broken = broken
+        .find(|(name, _)| unit.is_none_or(|unit| unit == name))
+        .cloned();
+    let replaced = facts
+        .notes
+        .iter()
+        .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
+    let unit = replaced
+        .map(UpgradeNote::new_unit)
+        .or(unit.map(str::to_owned));
+    let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
+    let upgraded = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| !node.is_legacy && node.has_run);
+    let states: Vec<_> = upgraded
+        .map(|node| {
+            let state = if node.unit.is_up() {
+                ""
+            } else {
+                ", and is stopped"
+            };
+            format!("{} has this release on SQLite{state}", node.unit.name)
+        })
+        .collect();
+    if !states.is_empty() {
+        return Ok(Plan::nothing_to_do(&states.join("; ")));
+    }
+    if let Some((unit, reason)) = broken {
+        return Err(Refusal::BrokenUnit { unit, reason }.into());
+    }
+    let mut legacy = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| node.is_legacy);
+    let refusal = match (legacy.next(), unit.clone()) {
+        (Some(node), _) => {
+            // Its settings may be what hides its data.
+            let (translation, _) = legacy_node::translate(node)?;
+            set_up::sort_directives(node, &translation, &mut Vec::new())?;
+            Refusal::NoNodeInUnit {
+                unit: node.unit.name.clone(),
+                looked_in: Some(node.data_dir.clone()),
+            }
+        }
+        (None, Some(unit)) if UnitFacts::of(&unit)?.is_masked() => Refusal::Masked(unit),
+        (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
+            Refusal::NoSuchUnit(unit)
+        }
+        (None, Some(unit)) => Refusal::NoNodeInUnit {
+            unit,
+            looked_in: None,
+        },
+        (None, None) => Refusal::NoNode,
+    };
+    Err(refusal.into())
+}
+
+/// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.
+pub(super) fn without_id(
+    facts: &HostFacts,
+    id: u64,
+    other_id: Option<u64>,
+) -> Result<Plan, CtlError> {
+    let done = facts.notes.iter().find(|note| note.node_id == id);
+    if let (None, Some(found)) = (done, other_id) {
+        return Err(Refusal::OtherId { wanted: id, found }.into());
+    }
+    let mut plan = without_candidate(facts, done.map(|note| note.legacy.unit.as_str()))?;
+    let port = done.map(|note| note.listen.port());
+    plan.found.add_fields(json!(MemberFacts {
+        port,
+        ..MemberFacts::default()
+    }));
+    Ok(plan)
+}

@@ -1,0 +1,224 @@
+//! The configuration with which a packaged service takes over from a legacy node.
+
+use std::path::{Path, PathBuf};
+
+use super::sandbox::has_legacy_logs;
+use super::stage::UpgradeStage;
+use crate::config::launch::Launch;
+use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::translate::{self, Translation};
+use crate::config::{ConfigError, LoadedConfig};
+use crate::ctl::error::CtlError;
+use crate::ctl::host::facts::files::FileListing;
+use crate::ctl::host::member_setup::{MemberSetup, require_no_override};
+use crate::ctl::host::note::{SERVICE_SUFFIX, UpgradeNote};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::{PACKAGED_CONFIG, owner};
+use crate::ctl::host::steps::legacy_files;
+use crate::ctl::host::summary::modified;
+use crate::fs::durable;
+use crate::fs::names::{DataDir, with_suffix};
+use crate::http::ListenerAccess;
+use crate::telemetry::Chain;
+
+/// The service's configuration after the upgrade.
+pub(super) struct ServiceConfig {
+    pub(super) loaded: LoadedConfig,
+    pub(super) origin: ConfigOrigin,
+    pub(super) text: String,
+    /// What this run changes in a file that an earlier one has written.
+    pub(super) changes: Vec<NewSetting>,
+    /// The secrets and the certificate of a member.
+    pub(super) member: Option<MemberSetup>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// A file that an earlier run has written stays, with the operator's corrections.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ConfigOrigin {
+    Note,
+    InPlace,
+    /// An unfinished rollback has given it this name.
+    SetAside(PathBuf),
+}
+
+impl ServiceConfig {
+    /// `launch` is how systemd would start the service.
+    pub(super) fn read(
+        note: &UpgradeNote,
+        files: &FileListing,
+        mut launch: Launch,
+        stage: UpgradeStage,
+        is_live: bool,
+    ) -> Result<Self, CtlError> {
+        let is_new = stage == UpgradeStage::New;
+        let file = note.service.config_file();
+        let aside = with_suffix(&file, &note.service_suffix());
+        let mut origin = ConfigOrigin::Note;
+        let mut former_text = note.config.clone();
+        if !is_new && note.is_of_service(&file, files) {
+            origin = ConfigOrigin::InPlace;
+            former_text = rewrite::text_of(&file);
+        } else if !is_new && files.has(&aside) {
+            former_text = rewrite::text_of(&aside);
+            // A mistake in it must be reported under the name that it has now.
+            let loaded = launch.load(Some((&aside, &former_text)));
+            loaded.map_err(|error| Refusal::settings(&note.service.unit(), &error))?;
+            origin = ConfigOrigin::SetAside(aside);
+        }
+
+        let mut changes = Vec::new();
+        let mut warnings = Vec::new();
+        let mut member = None;
+        if is_live {
+            changes.push(NewSetting::text("migration.mode", "live"));
+        }
+        // A member that was replaced has a new id. The files of an unfinished rollback have its legacy one.
+        let dir = DataDir::new(&note.data_dir);
+        let has_legacy_files =
+            legacy_files::is_swapping(&dir) || legacy_files::suits_legacy_node(&dir);
+        if note.member.is_some() && origin != ConfigOrigin::Note && has_legacy_files {
+            changes.push(NewSetting::number("node.id", note.node_id));
+        }
+        // A member's secrets are installed before its configuration. The operator may have rotated them
+        // since, so the cluster file in the note counts only until that is written for the first time.
+        let is_first_config = origin == ConfigOrigin::Note && stage != UpgradeStage::Disturbed;
+        if let Some(cluster) = note.cluster_file()
+            && is_first_config
+        {
+            let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service, None)?;
+            changes.extend_from_slice(&setup.settings);
+            launch.variables.extend(setup.variables.clone());
+            if note.must_rejoin() {
+                changes.push(NewSetting::boolean("cluster.join", true));
+            }
+            warnings.extend(setup.warning.map(str::to_owned));
+            member = Some(setup);
+        } else if note.member.is_none()
+            && let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
+            && conflicts
+                .iter()
+                .any(|conflict| conflict.key.as_deref() == Some("http.listen"))
+        {
+            changes.push(NewSetting::boolean("http.insecure", true));
+            warnings.push(open_port_warning(note));
+        }
+        let text = with_settings(&former_text, &changes)?;
+        if text == former_text {
+            changes.clear();
+        }
+        Ok(Self {
+            loaded: load_checked(note, &launch, &file, &text)?,
+            origin,
+            text,
+            changes,
+            member,
+            warnings,
+        })
+    }
+}
+
+fn load_checked(
+    note: &UpgradeNote,
+    launch: &Launch,
+    file: &Path,
+    text: &str,
+) -> Result<LoadedConfig, Refusal> {
+    let unit = note.service.unit();
+    let refuse = |error| Refusal::settings(&unit, &error);
+    let (loaded, conflicts) = launch.load(Some((file, text))).map_err(refuse)?;
+    if !conflicts.is_empty() {
+        return Err(refuse(ConfigError::Invalid(conflicts)));
+    }
+    let data_dir = &loaded.settings.node.data_dir;
+    if *data_dir != note.data_dir && !durable::is_same_dir(data_dir, &note.data_dir) {
+        let reason = format!(
+            "they lead to the data directory {}, but the data is in {}; systemctl cat {unit} shows what may choose that",
+            data_dir.display(),
+            note.data_dir.display()
+        );
+        return Err(Refusal::Settings { unit, reason });
+    }
+    if note.member.is_some() {
+        // Its certificate is still to be made.
+        require_no_override(&loaded, &unit)?;
+    } else if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
+        return Err(Refusal::Start {
+            reason: Chain(&error).to_string(),
+            exit: error.exit(),
+        });
+    }
+    Ok(loaded)
+}
+
+fn open_port_warning(note: &UpgradeNote) -> String {
+    format!(
+        "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
+         you accept that: http.insecure is set. To protect the API, first put a certificate and a \
+         token into {}.",
+        note.listen,
+        note.service.config_file().display()
+    )
+}
+
+/// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
+/// and tokens. If it is the legacy node's own file, they go into the packaged one.
+pub(super) fn first_text(
+    note: &UpgradeNote,
+    translation: &Translation,
+    warnings: &mut Vec<String>,
+) -> Result<String, CtlError> {
+    let service = &note.service;
+    let file = service.config_file();
+    let mut settings = Vec::new();
+    let mut text = rewrite::text_of(&file);
+    let is_legacy = translate::is_legacy_file(&text) || translation.file.as_ref() == Some(&file);
+    // The tokens of the service have outlived a rollback, so its TLS must too.
+    let former = rolled_back_config(&file).filter(|it| is_legacy || modified(it) > modified(&file));
+    if let Some(former) = former {
+        text = rewrite::text_of(&former);
+        warnings.push(format!(
+            "The service gets its former settings again, from {}.",
+            former.display()
+        ));
+    } else if text.is_empty() || is_legacy {
+        text = PACKAGED_CONFIG.to_owned();
+        settings.push(NewSetting::path("log.file", &service.log_file()));
+    }
+    let has_usual_log =
+        !settings.is_empty() || text.contains(&*service.log_file().to_string_lossy());
+    if has_usual_log && has_legacy_logs(service, owner()?) {
+        let log = service.spare_log_file();
+        warnings.push(format!(
+            "The service logs to {}, because the legacy node has the usual directory.",
+            log.display()
+        ));
+        settings = vec![NewSetting::path("log.file", &log)];
+    }
+    settings.extend([
+        NewSetting::number("node.id", note.node_id),
+        NewSetting::path("node.data_dir", &note.data_dir),
+        NewSetting::text("http.listen", &note.listen.to_string()),
+        NewSetting::text("cluster.storage_backend", "sqlite"),
+    ]);
+    settings.extend_from_slice(&translation.others);
+    with_settings(&text, &settings).map_err(|error| {
+        let reason = format!("{}: {error}", file.display());
+        Refusal::Settings {
+            unit: service.unit(),
+            reason,
+        }
+        .into()
+    })
+}
+
+/// The configuration that the last rollback has set aside.
+fn rolled_back_config(file: &Path) -> Option<PathBuf> {
+    let dir = durable::parent(file);
+    let prefix = format!("{}{SERVICE_SUFFIX}", file.file_name()?.display());
+    let names = durable::list(dir).ok()?.into_iter();
+    let newest = names
+        .filter(|name| name.to_string_lossy().starts_with(&prefix))
+        .max()?;
+    Some(dir.join(newest))
+}

@@ -1,0 +1,252 @@
+//! Reads all that the plan of an upgrade depends on.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use super::config::ServiceConfig;
+use super::kept_unit;
+use super::legacy_node::NodeToUpgrade;
+use super::running_node;
+use super::sandbox::{self, SandboxNeeds, ServiceUnit};
+use super::stage::UpgradeStage;
+use crate::config::launch::Launch;
+use crate::config::translate::is_legacy_variable;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::drop_ins::for_instance;
+use crate::ctl::host::facts::files::FileListing;
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::facts::programs;
+use crate::ctl::host::facts::start::StartFacts;
+use crate::ctl::host::note::{DisplacedFile, UpgradeNote};
+use crate::ctl::host::read_text;
+use crate::ctl::host::rollback;
+use crate::ctl::host::service::{self, LOCAL_UNITS};
+use crate::ctl::host::steps::legacy_files;
+use crate::ctl::host::systemd::UnitFacts;
+use crate::fs::durable::{self, system_files::FileOwner};
+use crate::fs::names::DataDir;
+use crate::migration::summary::DataSummary;
+
+/// The packaged units wait for it, and nothing else on the machine may have asked for it yet.
+pub(super) const NETWORK: &str = "network-online.target";
+
+pub(super) struct UpgradeFacts {
+    pub(super) note: UpgradeNote,
+    pub(super) stage: UpgradeStage,
+    pub(super) warnings: Vec<String>,
+    pub(super) files: FileListing,
+    pub(super) config: ServiceConfig,
+    /// The user of the packaged services.
+    pub(super) owner: FileOwner,
+    /// The text of the drop-in that lets the service use the data.
+    pub(super) drop_in: String,
+    /// The units that matter here, and that run or are starting.
+    pub(super) running_units: Vec<String>,
+    /// Whether the service has taken the legacy node's place already.
+    pub(super) is_service_up: bool,
+    /// The process that has the only copy of the legacy program, because the package has its path.
+    pub(super) process_with_program: Option<i32>,
+    /// Why a rollback could not bring the legacy node back, if it could not.
+    pub(super) rollback_problem: Option<String>,
+    /// The paths at which a legacy program hides a packaged one.
+    pub(super) hiding_places: Vec<PathBuf>,
+    pub(super) template: LegacyTemplate,
+    /// Whether the legacy unit's file is a symbolic link.
+    pub(super) is_unit_linked: bool,
+    pub(super) data: Option<DataSummary>,
+    /// Whether a rollback has left the data files half exchanged.
+    pub(super) is_swapping: bool,
+    /// `None` where a dry run of the start would tell nothing.
+    pub(super) start: Option<StartFacts>,
+}
+
+/// A legacy template `aspen-node@.service` hides the packaged one. Each of its instances gets a copy,
+/// which works as before, and then the template is set aside.
+#[derive(Debug, Default)]
+pub(super) struct LegacyTemplate {
+    pub(super) missing_copies: Vec<TemplateCopy>,
+    /// The template and its drop-ins.
+    pub(super) files: Vec<DisplacedFile>,
+}
+
+#[derive(Debug)]
+pub(super) struct TemplateCopy {
+    pub(super) unit: String,
+    pub(super) from: PathBuf,
+    pub(super) to: PathBuf,
+    pub(super) text: String,
+}
+
+impl UpgradeFacts {
+    pub(super) fn read(
+        node: NodeToUpgrade,
+        host: &HostFacts,
+        is_live: bool,
+    ) -> Result<Self, CtlError> {
+        let mut note = node.note;
+        let is_new = node.stage == UpgradeStage::New;
+        host.note_bound_units(&note.legacy.unit.clone(), &mut note)?;
+        let owner = service::owner()?;
+        let hiding_places = programs::hiding_places();
+        let files = FileListing::read(note.directories(&hiding_places));
+        let mut config = if note.keeps_unit() {
+            kept_unit::expected_config(&mut note, is_live)?
+        } else {
+            let mut launch = ServiceUnit::read(&note, &files)?.launch()?;
+            if is_new {
+                note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
+            }
+            launch
+                .variables
+                .retain(|name, _| !note.hidden_variables.contains(name));
+            ServiceConfig::read(&note, &files, launch, node.stage, is_live)?
+        };
+        config.loaded = config.loaded.with_legacy(node.legacy_settings);
+        let names = [note.legacy.unit.clone(), note.new_unit(), NETWORK.into()];
+        let running = UnitFacts::of_all(&names)?
+            .into_iter()
+            .filter(UnitFacts::is_up);
+        let running_units: Vec<_> = running.map(|unit| unit.name).collect();
+        let dir = DataDir::new(&note.data_dir);
+        let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&note.legacy.unit));
+        Ok(Self {
+            stage: node.stage,
+            warnings: node.warnings,
+            owner,
+            drop_in: sandbox::drop_in(&note, &config.loaded, owner),
+            is_service_up: !is_new
+                && running_units.contains(&note.new_unit())
+                && (!note.keeps_unit() || files.has(&note.new_drop_in()))
+                && !is_legacy_up(&note, host),
+            running_units,
+            rollback_problem: None,
+            process_with_program: process_with_program(&note, host),
+            hiding_places,
+            template: LegacyTemplate::read(&note, host),
+            is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
+            // If the files cannot be read, the dry run of the start says why.
+            data: DataSummary::read(&dir).ok().flatten(),
+            is_swapping: legacy_files::is_swapping(&dir),
+            start: None,
+            note,
+            files,
+            config,
+        })
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.stage == UpgradeStage::New
+    }
+
+    pub(super) fn is_up(&self, unit: &str) -> bool {
+        self.running_units.iter().any(|running| running == unit)
+    }
+
+    /// Adds whether the service would start, and whether a rollback would work. An undo does without
+    /// these checks: it has nothing to lose by trying.
+    pub(super) fn read_checks(&mut self, host: &HostFacts) -> Result<(), CtlError> {
+        let is_kept = self.process_with_program.is_some();
+        // A file that has come back is not set aside yet, although the note is complete.
+        let mut note = self.note.clone();
+        note.is_complete &= self.stage != UpgradeStage::Disturbed;
+        self.rollback_problem = rollback::problem(&note, host, is_kept);
+        let is_unmounted = self.note.keeps_unit() && !self.is_new() && self.data.is_none();
+        if self.is_service_up || is_unmounted {
+            return Ok(());
+        }
+        if let Some(data) = &self.data
+            && is_legacy_up(&self.note, host)
+        {
+            running_node::require_intact(&self.note.legacy.unit, data)?;
+        }
+        let nodes = self
+            .note
+            .units()
+            .into_iter()
+            .filter_map(|unit| host.node(&unit));
+        let addresses = nodes
+            .flat_map(|node| &node.process)
+            .flat_map(|process| &process.listens_on);
+        let needs = SandboxNeeds::read(
+            &self.config.loaded,
+            addresses.map(SocketAddr::port).collect(),
+        );
+        if !self.note.keeps_unit() {
+            ServiceUnit::read(&self.note, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
+        }
+        if !self.is_swapping && !self.note.must_rejoin() {
+            let is_in_use = is_legacy_up(&self.note, host) || legacy_files::is_catching_up();
+            let data = self.data.as_ref();
+            self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
+        }
+        Ok(())
+    }
+}
+
+/// The variables of `service` that would override its configuration: those of the legacy node, which may
+/// have read the same environment files.
+fn hidden_variables(service: &Launch, legacy_variables: &[String]) -> Vec<String> {
+    let was_given = |name: &String| name.starts_with("ASPEN_") && legacy_variables.contains(name);
+    let names = service.variables.keys().cloned();
+    names
+        .filter(|name| was_given(name) || is_legacy_variable(name))
+        .collect()
+}
+
+fn is_legacy_up(note: &UpgradeNote, host: &HostFacts) -> bool {
+    let legacy = host.node(&note.legacy.unit);
+    legacy.is_some_and(|node| node.is_legacy && node.unit.is_up())
+}
+
+fn process_with_program(note: &UpgradeNote, host: &HostFacts) -> Option<i32> {
+    let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
+    if !programs::is_packaged_node(&note.legacy.program) || durable::exists(&kept) {
+        return None;
+    }
+    let process = host
+        .running_legacy_node(&note.legacy.unit)?
+        .process
+        .as_ref()?;
+    process.lost_program.as_ref().map(|_| process.pid)
+}
+
+impl LegacyTemplate {
+    fn read(note: &UpgradeNote, host: &HostFacts) -> Self {
+        if note.service.instance.is_none() {
+            return Self::default();
+        }
+        let template = Path::new(LOCAL_UNITS).join(service::TEMPLATE);
+        let mut missing_copies = Vec::new();
+        let mut originals = Vec::new();
+        for node in &host.nodes {
+            let unit = &node.unit.name;
+            if !node.is_legacy || !unit.starts_with("aspen-node@") {
+                continue;
+            }
+            for file in node.unit.drop_ins.iter().chain([&template]) {
+                let copy = for_instance(file, unit);
+                if copy == *file {
+                    continue;
+                }
+                let Some(text) = read_text(file) else {
+                    continue;
+                };
+                if !durable::exists(&copy) {
+                    missing_copies.push(TemplateCopy {
+                        unit: unit.clone(),
+                        from: file.clone(),
+                        to: copy,
+                        text,
+                    });
+                }
+                originals.push(file.clone());
+            }
+        }
+        originals.sort();
+        originals.dedup();
+        Self {
+            missing_copies,
+            files: originals.into_iter().map(DisplacedFile::new).collect(),
+        }
+    }
+}

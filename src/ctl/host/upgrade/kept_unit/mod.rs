@@ -1,0 +1,206 @@
+//! `aspenctl upgrade --keep-unit`: the note of a node that stays in its own unit.
+//!
+//! - `program` finds the lines that have the unit run this release.
+//! - `variables` has this release read the legacy settings as the legacy release did.
+
+mod program;
+mod variables;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use self::program::Program;
+use super::config::{ConfigOrigin, ServiceConfig};
+use super::legacy_node::{self, NodeToUpgrade};
+use super::{directives, set_up};
+use crate::config::launch::Launch;
+use crate::config::rewrite::{NewSetting, with_settings};
+use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::ctl::error::CtlError;
+use crate::ctl::host::cluster::dialled;
+use crate::ctl::host::facts::hooks;
+use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::note::{KEPT_UNIT_VERSION, KeptUnit, UpgradeNote};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::ctl::host::{drop_ins, read_text, service};
+use crate::fs::durable::{self, system_files::FileOwner};
+use crate::fs::{names, shell_quote};
+
+const NO_FILE: &str = "/dev/null";
+const BACKEND_FLAG: &str = "--storage-backend";
+
+pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, CtlError> {
+    let owner = service::owner()?;
+    set_up::require_ordinary(node)?;
+    let (translation, mut warnings) = legacy_node::translate(node)?;
+    let mut note = legacy_node::first_note(node, &translation)?;
+    let own_files = node
+        .unit
+        .files()
+        .filter(|file| !drop_ins::is_generated(file));
+    let settings = UnitSettings::read(own_files).located_at(node.unit.file.as_ref());
+    if let Some(reason) = problem_of_unit(node, &note, &settings) {
+        return Err(Refusal::cannot_keep(&node.unit.name, &reason).into());
+    }
+    let program = Program::of(node, &settings)?;
+    let kept = KeptUnit {
+        variables: variables::choose(&program.launch, &note)?,
+        lines: program.lines(&node.unit.name, &settings, &mut warnings)?,
+        files_with_flag: files_with_flag(node, host)?,
+    };
+    if kept.variables.contains_key(variables::INSECURE) {
+        warnings.push(format!(
+            "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
+             you accept that: {} is set.",
+            note.listen,
+            variables::INSECURE
+        ));
+    }
+    if hooks::words(&settings, "Exec")
+        .iter()
+        .any(|word| word == "node-info")
+    {
+        warnings.push("A hook asks for /node-info, which this release refuses. Change it to /health, or the start may fail.".to_owned());
+    }
+    warnings.push(how_to_operate(node, &note, owner));
+    let mut expected = vec![
+        NewSetting::number("node.id", note.node_id),
+        NewSetting::path("node.data_dir", &note.data_dir),
+        NewSetting::text("http.listen", &note.listen.to_string()),
+    ];
+    expected.extend_from_slice(&translation.others);
+    note.config = with_settings("", &expected)?;
+    note.legacy.program = program.path;
+    note.version = KEPT_UNIT_VERSION;
+    note.kept_unit = Some(kept);
+    Ok(NodeToUpgrade::new(node, note, translation, warnings))
+}
+
+fn problem_of_unit(
+    node: &FoundNode,
+    note: &UpgradeNote,
+    settings: &UnitSettings,
+) -> Option<String> {
+    if note.legacy.unit_file.is_none() {
+        return Some("its file has been overwritten or removed".to_owned());
+    }
+    let guard = drop_ins::guard_file(&node.unit.name);
+    let is_later = |file: &&PathBuf| {
+        let sets = |name| UnitSettings::read([*file]).last(name).is_some();
+        !drop_ins::is_generated(file)
+            && file.file_name() > guard.file_name()
+            && ["ExecStart", "EnvironmentFile", "Type"]
+                .into_iter()
+                .any(sets)
+    };
+    if let Some(file) = node.unit.drop_ins.iter().find(is_later) {
+        return Some(format!(
+            "{} would override the upgrade. Give that file a name that sorts before zz",
+            file.display()
+        ));
+    }
+    for setting in directives::sort(&node.unit.name, settings, note.listen.ip()).refused {
+        // A process shows whether a mount concerns its data.
+        let may_move_data = node.process.is_none() && setting.value.contains(':');
+        if setting.name.starts_with("Root") || may_move_data {
+            return Some(format!(
+                "with {setting}, the node sees other files than this command"
+            ));
+        }
+    }
+    let check = hooks::needing(
+        settings,
+        [names::STATE_MACHINE_REDB, names::LEGACY_SQLITE_LOG],
+    )?;
+    Some(format!(
+        "\"{check}\" needs a file that is gone after the migration. Remove that line"
+    ))
+}
+
+/// The legacy program ignored this flag, but this release ranks it above all variables.
+fn files_with_flag(node: &FoundNode, host: &HostFacts) -> Result<Vec<PathBuf>, Refusal> {
+    let mut files = node.files_that_choose_redb();
+    files.retain(|file| read_text(file).is_some_and(|text| text.contains(BACKEND_FLAG)));
+    for other in host
+        .legacy_nodes()
+        .filter(|other| other.unit.name != node.unit.name)
+    {
+        if let Some(file) = other
+            .setting_files()
+            .iter()
+            .find(|file| files.contains(file))
+        {
+            let reason = format!(
+                "{} has {BACKEND_FLAG}, and {} uses that file too. Remove the flag",
+                file.display(),
+                other.unit.name
+            );
+            return Err(Refusal::cannot_keep(&node.unit.name, &reason));
+        }
+    }
+    Ok(files)
+}
+
+/// What the node does without, and the options that other commands need for it.
+fn how_to_operate(node: &FoundNode, note: &UpgradeNote, backup_user: FileOwner) -> String {
+    let unit = shell_quote::word(&node.unit.name);
+    let address = dialled(note.listen);
+    let mut aspenctl = format!("aspenctl --endpoint {address}");
+    let has_own_network = node
+        .process
+        .as_ref()
+        .is_some_and(|process| process.has_own_network);
+    let backups = if has_own_network {
+        aspenctl = format!("nsenter -n -t $(systemctl show -P MainPID {unit}) {aspenctl}");
+        "The nightly backup cannot reach the node's network.".to_owned()
+    } else if address_of_nightly_backup(backup_user) != Some(address) {
+        format!(
+            "The nightly backup misses this node until you set ASPENCTL_ENDPOINTS={address} in /etc/default/aspen-node."
+        )
+    } else if UnitFacts::of("aspen-backup.timer").is_ok_and(|timer| timer.is_enabled) {
+        "The nightly backup covers this node.".to_owned()
+    } else {
+        "There is no nightly backup until you enable aspen-backup.timer.".to_owned()
+    };
+    format!(
+        "In its own unit, the node does without the packaged sandbox, watchdog and log file, and you restart it \
+         yourself after a package upgrade. {backups} Other commands need these options:\n    \
+         {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit}; {}; systemctl start {unit}",
+        shell_quote::repair(&note.data_dir)
+    )
+}
+
+/// A backup that may not read the packaged configuration asks the default address.
+fn address_of_nightly_backup(user: FileOwner) -> Option<SocketAddr> {
+    let mut file = Path::new(DEFAULT_FILE);
+    if !durable::metadata(file).is_ok_and(|found| FileOwner::of(&found).uid == user.uid) {
+        file = Path::new(NO_FILE);
+    }
+    let loaded = LoadedConfig::of_local_node([], file).ok()?;
+    Some(dialled(loaded.settings.http.listen))
+}
+
+/// The settings that the checks expect of the node. Its own files may exist only while its unit runs.
+pub(super) fn expected_config(
+    note: &mut UpgradeNote,
+    is_live: bool,
+) -> Result<ServiceConfig, CtlError> {
+    let mut launch = Launch::default();
+    if let Some(kept) = &mut note.kept_unit {
+        if is_live {
+            kept.variables
+                .insert("ASPEN_MIGRATION__MODE".into(), "live".into());
+        }
+        launch.variables.clone_from(&kept.variables);
+    }
+    Ok(ServiceConfig {
+        loaded: launch.load(Some((Path::new(NO_FILE), &note.config)))?.0,
+        origin: ConfigOrigin::InPlace,
+        text: note.config.clone(),
+        changes: Vec::new(),
+        member: None,
+        warnings: Vec::new(),
+    })
+}

@@ -1,0 +1,245 @@
+//! `aspenctl upgrade`.
+//!
+//! - `candidates` finds the node to work on, and `stage` says how far it has come.
+//! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
+//!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
+//!   its successor, `dependencies` places that among the other units, and `member` adds what a cluster needs.
+//! - `kept_unit` makes the note of a node that stays in its own unit.
+//! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
+//! - `plan` decides the steps.
+//! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
+//! - `ownership` gives the service its files again at each later start.
+
+mod candidates;
+mod config;
+mod dependencies;
+pub(super) mod directives;
+mod facts;
+mod kept_unit;
+mod legacy_node;
+mod member;
+mod ownership;
+mod plan;
+mod running_node;
+mod sandbox;
+mod service_choice;
+mod set_up;
+mod stage;
+#[cfg(test)]
+mod tests;
+mod to_sqlite;
+mod via;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+
+use self::candidates::{
+    Upgradable, candidates, require_upgrades_work, without_candidate, without_id,
+};
+use self::facts::UpgradeFacts;
+use self::legacy_node::NodeToUpgrade;
+use self::to_sqlite::RedbNodeFacts;
+use super::cluster::file;
+use super::cluster::via::parse_template;
+use super::facts::nodes::HostFacts;
+use super::lock::take_host;
+use super::note::UpgradeNote;
+use super::plan::FactSheet;
+use super::refusal::Refusal;
+use super::service::full_unit_name;
+use super::steps::Step;
+use super::summary;
+use super::systemd::UnitFacts;
+use crate::config::cluster_file::ClusterFile;
+use crate::config::visible_path;
+use crate::ctl::consent::ConsentOptions;
+use crate::ctl::error::CtlError;
+use crate::fs::names::DataDir;
+
+/// Options of `aspenctl upgrade`.
+#[derive(Args, Debug)]
+pub(crate) struct UpgradeOptions {
+    /// The unit of the node, if this machine has several
+    #[arg(long, value_name = "NAME")]
+    unit: Option<String>,
+    /// Serve while the data is migrated
+    #[arg(long)]
+    live: bool,
+    /// Leave a single node in its own unit, and change only its program and its backend
+    #[arg(long, conflicts_with_all = ["cluster", "via", "missed_change"])]
+    keep_unit: bool,
+    /// The cluster file, for a member of a cluster; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = visible_path())]
+    cluster: Option<PathBuf>,
+    /// Do it on every member, through this command, such as 'ssh {host}'
+    #[arg(long, value_name = "COMMAND", value_parser = parse_template, requires = "cluster", conflicts_with_all = ["unit", "id"])]
+    via: Option<String>,
+    /// The id of the node, if this machine has several
+    #[arg(long)]
+    id: Option<u64>,
+    /// This member was down while members changed, so its own list may differ from the file's
+    #[arg(long, requires = "cluster")]
+    missed_change: bool,
+    /// --via has checked the members, and is going to store their addresses
+    #[arg(long, hide = true)]
+    with_others: bool,
+    /// --via undoes a rollback, with a cluster file whose credentials may have been revoked since
+    #[arg(long, hide = true)]
+    keep_credentials: bool,
+    /// The trial of a service's sandbox runs this in it
+    #[arg(long, hide = true, value_name = "JSON")]
+    check_sandbox: Option<String>,
+    /// The packaged units run this before each start
+    #[arg(long, hide = true, value_name = "UNIT")]
+    restore_owner: Option<String>,
+    #[command(flatten)]
+    consent: ConsentOptions,
+}
+
+pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
+    if let Some(needs) = &options.check_sandbox {
+        return check_sandbox(needs);
+    }
+    if let Some(unit) = &options.restore_owner {
+        return ownership::restore(unit).map(|()| true);
+    }
+    upgrade(options, json)
+}
+
+fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
+    let consent = &options.consent;
+    let cluster = options.cluster.as_deref().map(file::read).transpose()?;
+    if let (Some(template), Some(file)) = (&options.via, cluster.clone()) {
+        return via::run_on_all(template, file, options.live, consent, json);
+    }
+    let _lock = take_host(consent)?;
+    let mut unit = options.unit.as_deref().map(full_unit_name);
+    if let Some(name) = &unit {
+        // It may be an alias.
+        unit = Some(UnitFacts::of(name)?.name);
+    }
+    let host = HostFacts::read(unit.as_ref())?;
+    host.require_readable_notes()?;
+    let mut candidates = candidates(&host);
+    candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
+    if let Some(id) = options.id {
+        let other_id = candidates.first().and_then(Upgradable::id);
+        candidates.retain(|it| it.id() == Some(id));
+        if candidates.is_empty() {
+            let plan = without_id(&host, id, other_id)?;
+            return plan.carry_out(consent, json, FactSheet::default);
+        }
+    }
+    let node = match candidates.as_slice() {
+        [] => {
+            require_upgrades_work(&host, unit.as_deref())?;
+            let plan = without_candidate(&host, unit.as_deref())?;
+            return plan.carry_out(consent, json, FactSheet::default);
+        }
+        [Upgradable::Legacy(found)] if options.keep_unit => kept_unit::of(found, &host)?,
+        [Upgradable::Legacy(found)] => {
+            let mut node = legacy_node::of(found, &host)?;
+            if let Some(mut file) = cluster {
+                if options.keep_credentials {
+                    file::take_credentials_of(&node.note.service, &mut file);
+                }
+                let may_be_behind = options.missed_change || options.with_others;
+                member::note(&mut node.note, file, may_be_behind)?;
+            }
+            node
+        }
+        [Upgradable::Unfinished(note)] => {
+            // The member's copy has the secret of the last rotation.
+            let own_files = [note.cluster_file(), file::copy_of(&note.service)];
+            let is_own = |file: &ClusterFile| {
+                own_files
+                    .iter()
+                    .flatten()
+                    .any(|own| own.secret == file.secret)
+            };
+            if cluster.is_some_and(|file| !is_own(&file)) {
+                return Err(Refusal::OtherClusterFile.into());
+            }
+            NodeToUpgrade::earlier(note)
+        }
+        [Upgradable::Disturbed(note)] => NodeToUpgrade::disturbed(note, &host),
+        [Upgradable::OnRedb(found)] => {
+            let mut plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
+            if options.with_others {
+                plan.found.add_fields(json!(member::MemberFacts::default()));
+            }
+            return plan.carry_out(consent, json, || to_sqlite::summary(found));
+        }
+        _ => {
+            let units = candidates
+                .iter()
+                .map(|node| node.unit().to_owned())
+                .collect();
+            let command = "upgrade";
+            return Err(Refusal::SeveralNodes { command, units }.into());
+        }
+    };
+    replace(node, &host, options, json)
+}
+
+fn replace(
+    node: NodeToUpgrade,
+    host: &HostFacts,
+    options: &UpgradeOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let note = node.note.clone();
+    if options.keep_unit && !note.keeps_unit() {
+        let reason = "its upgrade began without that option, so run aspenctl rollback first";
+        return Err(Refusal::cannot_keep(&note.legacy.unit, reason).into());
+    }
+    let mut facts = UpgradeFacts::read(node, host, options.live)?;
+    facts.read_checks(host)?;
+    let mut plan = plan::plan(facts, host, !options.with_others)?;
+    if options.with_others {
+        super::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
+    }
+    super::nightly_backups::add_to(plan).carry_out(&options.consent, json, || summary(&note, host))
+}
+
+fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
+    let needs = serde_json::from_str::<sandbox::SandboxNeeds>(needs);
+    let needs = needs.map_err(|error| CtlError::Usage(error.to_string()))?;
+    needs.check().map_err(CtlError::Transient)?;
+    Ok(true)
+}
+
+/// The steps that undo a failed rollback of the legacy unit `unit`.
+pub(super) fn after_failed_rollback(unit: &String) -> Result<Vec<Step>, CtlError> {
+    let host = HostFacts::read(Some(unit))?;
+    let Some(note) = host.note(unit).filter(|note| !note.is_complete) else {
+        return Ok(Vec::new());
+    };
+    let facts = UpgradeFacts::read(NodeToUpgrade::earlier(note), &host, false)?;
+    Ok(plan::plan(facts, &host, false)?.steps)
+}
+
+fn summary(note: &UpgradeNote, host: &HostFacts) -> FactSheet {
+    let service = note.new_unit();
+    let mut sheet = FactSheet::new(format!(
+        "Done. {service} serves from SQLite on {}.",
+        note.listen
+    ));
+    summary::add_migration(&mut sheet, &DataDir::new(&note.data_dir));
+    let config = if note.keeps_unit() {
+        note.new_drop_in()
+    } else {
+        note.service.config_file()
+    };
+    let config = config.display().to_string();
+    let fields = json!({"service": service, "listen": note.listen, "config": config});
+    sheet.add("settings", &config, fields);
+    let mut rollback = host.command_for("rollback", &note.legacy.unit);
+    if note.listed_members() > 1 {
+        "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
+    }
+    sheet.add("rollback", &rollback, json!({"rollback": rollback}));
+    sheet
+}

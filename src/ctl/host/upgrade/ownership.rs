@@ -1,0 +1,153 @@
+//! Gives a packaged service its files again, before each start. Root may have copied a backup into the
+//! data directory, and a tmpfiles.d line of the legacy node may have taken that directory at the boot.
+//!
+//! This runs as root, and the node's user can write the configuration that names the directory. So a
+//! directory counts only if that user owns it already, or if the unit, which only root can write, names it
+//! and an upgrade would accept it.
+//! Each directory is entered first and judged afterwards, so no link that is swapped in leads elsewhere.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Uid, User, setfsuid};
+
+use super::set_up::other_use_of;
+use crate::config::DEFAULT_FILE;
+use crate::config::launch::Launch;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::drop_ins;
+use crate::ctl::host::service::PackagedService;
+use crate::ctl::host::steps::data::is_of_node;
+use crate::ctl::host::systemd::UnitFacts;
+use crate::fs::durable::system_files::{self, FileOwner};
+use crate::fs::names::DataDir;
+use crate::fs::{durable, lock};
+
+const HERE: &str = ".";
+
+/// What cannot be read is skipped: the node's own start explains that better.
+pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
+    let unit = UnitFacts::of(unit)?;
+    let Ok(Some(user)) = User::from_name(&unit.user) else {
+        return Ok(());
+    };
+    let owner = FileOwner {
+        uid: user.uid.as_raw(),
+        gid: user.gid.as_raw(),
+    };
+    let launch = launch_of(&unit);
+    if let Some(dir) = EnteredDir::enter(durable::parent(Path::new(DEFAULT_FILE)))
+        && !dir.allows(owner, 0o1)
+        && (dir.owner.uid == 0 || durable::exists(&drop_ins::data_access_file(&unit.name)))
+    {
+        // A legacy node may read it by its group.
+        let gid = dir.owner.gid;
+        system_files::set_dir_owner(Path::new(HERE), FileOwner { gid, ..owner })?;
+    }
+    if let Some(logs) = launch.variables.get("LOGS_DIRECTORY")
+        && EnteredDir::enter(Path::new(logs)).is_some_and(|dir| dir.owner.uid == owner.uid)
+    {
+        take_files(owner, |name| name == "node.log")?;
+    }
+    let Some(dir) = data_dir(&launch, user.uid).and_then(|dir| EnteredDir::enter(&dir)) else {
+        return Ok(());
+    };
+    if dir.owner.uid != owner.uid {
+        if !dir.is_data_of(&unit) || other_use_of(&dir.path).is_some() {
+            return Ok(());
+        }
+        if !dir.allows(owner, 0o7) {
+            system_files::set_dir_owner(Path::new(HERE), owner.taking_from(dir.owner))?;
+        }
+    }
+    take_files(owner, is_of_node)
+}
+
+/// This process has the node's variables and its working directory.
+fn launch_of(unit: &UnitFacts) -> Launch {
+    let variables = std::env::vars_os()
+        .map(|(name, value)| (name.display().to_string(), value.display().to_string()));
+    Launch {
+        arguments: words_of(unit, &["ExecStart"]),
+        variables: variables.collect(),
+        directory: std::env::current_dir().unwrap_or_default(),
+    }
+}
+
+fn words_of(unit: &UnitFacts, names: &[&str]) -> Vec<String> {
+    let mut words = Vec::new();
+    for setting in unit.settings().effective() {
+        if names.contains(&setting.name.as_str()) {
+            let value = setting.as_in(&unit.name).value.replace("%%", "%");
+            words.extend(shlex::split(&value).unwrap_or_default());
+        }
+    }
+    words
+}
+
+/// The configuration can name further files, so it is read as the node's user.
+fn data_dir(launch: &Launch, user: Uid) -> Option<PathBuf> {
+    let root = setfsuid(user);
+    let loaded = launch.load(None);
+    setfsuid(root);
+    Some(loaded.ok()?.0.settings.node.data_dir)
+}
+
+/// The working directory of this process.
+struct EnteredDir {
+    /// Without links.
+    path: PathBuf,
+    owner: FileOwner,
+    mode: u32,
+}
+
+impl EnteredDir {
+    #[allow(clippy::disallowed_methods)] // the working directory is no link
+    fn enter(dir: &Path) -> Option<Self> {
+        std::env::set_current_dir(dir).ok()?;
+        let metadata = std::fs::metadata(HERE).ok()?;
+        Some(Self {
+            path: std::env::current_dir().ok()?,
+            owner: FileOwner::of(&metadata),
+            mode: metadata.mode(),
+        })
+    }
+
+    /// `access` is one octal digit of a mode.
+    fn allows(&self, user: FileOwner, access: u32) -> bool {
+        let shift = if self.owner.gid == user.gid { 3 } else { 0 };
+        self.owner.uid == user.uid || (self.mode >> shift) & access == access
+    }
+
+    /// A directory below those that the unit names may be another user's node, unless root owns it.
+    fn is_data_of(&self, unit: &UnitFacts) -> bool {
+        let words = words_of(unit, &["BindPaths", "ReadWritePaths"]);
+        let mut named = Vec::from_iter(
+            words
+                .iter()
+                .map(|word| PathBuf::from(word.trim_start_matches('-'))),
+        );
+        named.extend(PackagedService::named(&unit.name).map(|service| service.state_dir()));
+        let covers =
+            |dir: &PathBuf| self.path == *dir || self.owner.uid == 0 && self.path.starts_with(dir);
+        named.iter().any(covers)
+            && durable::has_node_data(Path::new(HERE))
+            && lock::require_unused(&DataDir::new(HERE)).is_ok()
+    }
+}
+
+/// Takes plain files in the working directory, and never what a link leads to.
+fn take_files(owner: FileOwner, is_wanted: fn(&str) -> bool) -> Result<(), CtlError> {
+    for name in durable::list(Path::new(HERE)).unwrap_or_default() {
+        let path = Path::new(HERE).join(&name);
+        if is_wanted(&name.to_string_lossy())
+            && let Ok(file) = durable::metadata(&path)
+            && file.is_file()
+            && file.nlink() == 1
+            && file.uid() != owner.uid
+        {
+            system_files::set_file_owner(&path, owner.taking_from(FileOwner::of(&file)))?;
+        }
+    }
+    Ok(())
+}

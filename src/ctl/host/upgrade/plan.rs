@@ -1,0 +1,416 @@
+//! The plan that replaces a legacy node by a packaged service, or only its program. It reads and changes
+//! nothing.
+//!
+//! The order of its steps keeps two things true, wherever the command or the machine dies:
+//!
+//! - The legacy program never starts on its redb files once it has stopped. So the legacy unit is guarded
+//!   before the stop. If the service has the same name, that guard stays until the legacy unit's files
+//!   are aside.
+//! - A rollback can undo all that was done. So the note is saved before any other change.
+
+use std::path::Path;
+
+use serde_json::json;
+
+use super::config::ConfigOrigin;
+use super::facts::{NETWORK, UpgradeFacts};
+use super::member;
+use super::stage::UpgradeStage;
+use crate::config::settings::MigrationMode;
+use crate::ctl::error::CtlError;
+use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::facts::programs::kept_name;
+use crate::ctl::host::note::{DisplacedFile, KeptUnit, UpgradeNote};
+use crate::ctl::host::plan::{FactSheet, Plan, Undo};
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER};
+use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
+use crate::ctl::host::{drop_ins, figures, rollback};
+use crate::fs::names::{DataDir, parent};
+
+/// If `stores_address`, a member waits for the others, to have its peer address stored.
+pub(super) fn plan(
+    mut facts: UpgradeFacts,
+    host: &HostFacts,
+    stores_address: bool,
+) -> Result<Plan, CtlError> {
+    let member_files = facts.config.member.take().map(|setup| setup.steps);
+    let mut note = facts.note.clone();
+    if facts.config.origin == ConfigOrigin::Note {
+        note.config.clone_from(&facts.config.text);
+    }
+    if let Some(member) = &mut note.member {
+        member.has_shared_files = false;
+        member.awaited.clear();
+    }
+    let service = note.new_unit();
+    let settings = &facts.config.loaded.settings;
+    let mut plan = describe(&facts, host)?;
+
+    if has_handed_over(&facts) {
+        write_config(&mut plan, &facts);
+    } else {
+        let purpose = format!(
+            "Save the settings for a rollback in {}",
+            note.file().display()
+        );
+        plan.add(FileStep::save(&note, false, &purpose));
+        plan.add(FileStep::guard(&note.legacy.unit));
+        if let Some(pid) = facts.process_with_program {
+            let to = kept_name(Path::new(NODE_PROGRAM));
+            plan.add(FileStep::KeepProgram { pid, to });
+        }
+        if let Some(kept) = &note.kept_unit {
+            change_program(&mut plan, &facts, kept);
+        } else {
+            split_template(&mut plan, &facts);
+            plan.add_all(member_files.unwrap_or_default());
+            write_config(&mut plan, &facts);
+            hand_over(&mut plan, &facts);
+        }
+    }
+    if !note.keeps_unit() {
+        plan.add(UnitStep::enable(&service));
+    }
+    plan.add(UnitStep::Start(service));
+    let is_alone = note.listed_members() == 1;
+    if is_alone {
+        undo_steps_so_far(&mut plan, &facts);
+    }
+    plan.add_all(UnitStep::start_again(&note.stopped_units));
+    note.stopped_units.clear();
+    retire_legacy_node(&mut plan, &facts, host);
+    if let Some(file) = note.cluster_file()
+        && (stores_address || note.must_rejoin())
+        && facts.stage != UpgradeStage::Disturbed
+    {
+        plan.add(member::add_step(&note, &file, settings));
+    }
+    if let Some(member) = &mut note.member {
+        member.rejoins_as = None;
+    }
+    plan.add(await_node(&facts));
+    // A node whose live migration has failed serves on. A rollback would need that same migration.
+    if is_alone && settings.migration.mode != MigrationMode::Live {
+        undo_steps_so_far(&mut plan, &facts);
+    }
+    plan.add(FileStep::save(
+        &note,
+        true,
+        "Note that the upgrade is complete",
+    ));
+    Ok(plan)
+}
+
+fn await_node(facts: &UpgradeFacts) -> UnitStep {
+    // A member that has lost writes gets the data of the others.
+    let data = if facts.note.must_rejoin() {
+        None
+    } else {
+        facts.data.as_ref()
+    };
+    UnitStep::AwaitNode(Box::new(ExpectedNode {
+        unit: facts.note.new_unit(),
+        settings: facts.config.loaded.settings.clone(),
+        data: Some(ExpectedData::of(data)),
+    }))
+}
+
+/// The legacy node comes back only if it ran, or if an interrupted command has stopped it.
+fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
+    let unit = facts.note.legacy.unit.clone();
+    let was_stopped = facts.is_new() && !facts.is_up(&unit);
+    let was_replaced = facts.is_service_up || facts.stage == UpgradeStage::Disturbed;
+    if was_replaced || was_stopped || facts.rollback_problem.is_some() {
+        return;
+    }
+    let outcome = format!(
+        "the legacy node {unit} comes back, and no write is lost. Once it was stopped, it comes back on SQLite"
+    );
+    let undo = Undo::Opposite(Box::new(move || rollback::after_failed_upgrade(&unit)));
+    plan.undo_steps_so_far(undo, outcome);
+    let dir = DataDir::new(&facts.note.data_dir);
+    plan.warnings_after_undo = Some(Box::new(move || rollback::legacy_limits(&dir)));
+}
+
+/// Whether an earlier run has come so far that the service may start.
+fn has_handed_over(facts: &UpgradeFacts) -> bool {
+    let service = facts.note.new_unit();
+    let is_in_the_way =
+        |file: &DisplacedFile| facts.files.has(&file.path) && !file.is_aside(&facts.files);
+    !facts.is_new()
+        && !facts.note.displaced.iter().any(is_in_the_way)
+        && facts.files.has(&facts.note.new_drop_in())
+        && !facts.files.has(&drop_ins::guard_file(&service))
+}
+
+/// A plan without steps. Fails if the service would not start.
+fn describe(facts: &UpgradeFacts, host: &HostFacts) -> Result<Plan, CtlError> {
+    let note = &facts.note;
+    let settings = &facts.config.loaded.settings;
+    let mut plan = Plan {
+        found: describe_node(note, host, facts.stage),
+        warnings: [&facts.warnings[..], &facts.config.warnings].concat(),
+        after_failure: host.advice_after_failure("upgrade", note),
+        units: note.units(),
+        ..Plan::default()
+    };
+    if let Some(problem) = &facts.rollback_problem {
+        let upgrade = host.command_for("upgrade", &note.legacy.unit);
+        plan.after_failure =
+            format!("No write is lost. Remove the cause, and run {upgrade} again.");
+        plan.warnings.push(format!(
+            "aspenctl rollback will not work, so a failed step can leave the node down: {problem}"
+        ));
+    }
+    figures::add_clients(&mut plan.found, settings, true);
+    let data = facts.data.as_ref();
+    let is_running = host.running_legacy_node(&note.legacy.unit).is_some();
+    member::describe(
+        &mut plan.found,
+        note,
+        data,
+        facts.stage == UpgradeStage::New,
+        is_running,
+    );
+    if note.must_rejoin() {
+        plan.warnings.push(
+            "This member has lost writes under the legacy release. Once the others have a leader, its \
+             data is set aside, and it gets theirs."
+                .to_owned(),
+        );
+    }
+    if let Some(start) = &facts.start {
+        let members = data.map_or(1, |data| data.membership.nodes.len());
+        if members > 1 && settings.cluster.initial_members.is_empty() {
+            return Err(Refusal::MembersNotListed(members).into());
+        }
+        figures::add_start(&mut plan, start, data, settings.migration.mode)?;
+    }
+    Ok(plan)
+}
+
+fn describe_node(note: &UpgradeNote, host: &HostFacts, stage: UpgradeStage) -> FactSheet {
+    let legacy = &note.legacy;
+    let is_running = host.running_legacy_node(&legacy.unit).is_some();
+    let state = if is_running { "running" } else { "stopped" };
+    let unit = &legacy.unit;
+    let mut sheet = FactSheet::new(match stage {
+        UpgradeStage::New => format!("Found the legacy node {unit}, which is {state}."),
+        UpgradeStage::Unfinished => format!("Found an unfinished upgrade or rollback of {unit}."),
+        UpgradeStage::Disturbed => format!(
+            "Found the upgrade of {unit}, but its unit or its configuration has been replaced or removed since."
+        ),
+    });
+    let program = legacy.program.display().to_string();
+    let text = format!("{program}, as the user {}", legacy.user_name());
+    let fields = json!({"unit": legacy.unit, "program": program, "user": legacy.user_name()});
+    sheet.add("program", &text, fields);
+    let mut text = format!("id {}, listening on {}", note.node_id, legacy.listen);
+    if note.listen != legacy.listen {
+        text += &format!("; will listen on {}, for the other members", note.listen);
+    }
+    let fields =
+        json!({"node_id": note.node_id, "listen": note.listen, "service": note.new_unit()});
+    sheet.add("node", &text, fields);
+    let carried_over: Vec<_> = note.carried_over.iter().map(ToString::to_string).collect();
+    for (at, line) in carried_over.iter().enumerate() {
+        let label = if at == 0 { "keeps" } else { "" };
+        sheet.add(label, line, json!({"carried_over": carried_over}));
+    }
+    sheet
+}
+
+/// All copies are made first, so that no instance is without its unit.
+fn split_template(plan: &mut Plan, facts: &UpgradeFacts) {
+    for copy in &facts.template.missing_copies {
+        let purpose = format!("Copy {} for {}", copy.from.display(), copy.unit);
+        plan.add(FileStep::write(
+            copy.to.clone(),
+            copy.text.clone(),
+            &purpose,
+        ));
+    }
+    plan.add_all(facts.template.files.iter().map(FileStep::set_aside));
+}
+
+/// This comes before the stop, to keep the downtime short: the legacy node has read its file already.
+fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
+    let config = &facts.config;
+    let file = facts.note.service.config_file();
+    if let Some(mut owner) = facts.note.legacy.config_dir_owner {
+        owner.uid = facts.owner.uid;
+        plan.add(FileStep::GiveDirectory {
+            path: parent(&file).to_owned(),
+            owner,
+        });
+    }
+    if let Some(former) = facts.note.displaced(&file)
+        && !former.is_aside(&facts.files)
+    {
+        plan.add(FileStep::set_aside(former));
+    }
+    match &config.origin {
+        ConfigOrigin::Note => {
+            let purpose = format!("Write the legacy node's settings to {}", file.display());
+            plan.add(FileStep::write_with_mode(
+                file,
+                config.text.clone(),
+                0o640,
+                &purpose,
+            ));
+            return;
+        }
+        ConfigOrigin::InPlace => {}
+        ConfigOrigin::SetAside(aside) => plan.add(FileStep::Rename {
+            from: aside.clone(),
+            to: file.clone(),
+        }),
+    }
+    if !config.changes.is_empty() {
+        let settings = config.changes.clone();
+        plan.add(FileStep::Configure { file, settings });
+    }
+}
+
+/// The steps from the stop of the legacy node until the service may start.
+fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
+    let UpgradeFacts { note, files, .. } = facts;
+    let legacy = &note.legacy.unit;
+    let service = note.new_unit();
+    let dir = DataDir::new(&note.data_dir);
+    // Otherwise the node would be down while the service waits for it.
+    if !facts.is_up(NETWORK) {
+        plan.add(UnitStep::Start(NETWORK.to_owned()));
+    }
+    if !note.shares_unit_name() && facts.is_up(&service) {
+        plan.add(UnitStep::Stop(service.clone()));
+    }
+    // A member that has stopped can go back only together with all others.
+    if facts.is_new() {
+        undo_steps_so_far(plan, facts);
+    }
+    plan.add(UnitStep::Stop(legacy.clone()));
+    if facts.is_swapping {
+        plan.add(DataStep::Swap(dir.clone()));
+    }
+    for file in &note.displaced {
+        if file.path != note.service.config_file() && !file.is_aside(files) {
+            plan.add(FileStep::set_aside(file));
+        }
+    }
+    remove_rollback_files(plan, facts);
+    // An unfinished rollback has set the operator's drop-ins for the service aside.
+    for aside in files.in_dir(&drop_ins::dir_of(&service)) {
+        if let Some(former) = aside.to_string_lossy().strip_suffix(&note.service_suffix()) {
+            plan.add(FileStep::Rename {
+                from: aside.clone(),
+                to: former.into(),
+            });
+        }
+    }
+    let mut dir_owner = facts.owner;
+    // If its state directory had another group, systemd would take every file in it.
+    if note.data_dir != note.service.state_dir() {
+        dir_owner = dir_owner.taking_from(note.legacy.dir_owner);
+    }
+    plan.add(DataStep::Give {
+        dir,
+        user: SERVICE_USER.to_owned(),
+        dir_owner,
+        file_owner: facts.owner.taking_from(note.legacy.file_owner),
+    });
+    if let Some(file) = note.cluster_file()
+        && note.must_rejoin()
+    {
+        plan.add_all(member::leave_steps(note, &file));
+    }
+    // The links that the packaged unit has had so far would start the node at another time.
+    if !note.shares_unit_name()
+        && note
+            .carried_over
+            .iter()
+            .any(|setting| setting.section == "Install")
+    {
+        plan.add(UnitStep::Disable(service.clone()));
+    }
+    // A later run takes this file as proof that all steps above are done.
+    plan.add(FileStep::write(
+        drop_ins::data_access_file(&service),
+        facts.drop_in.clone(),
+        &format!("Let the packaged {service} use the data where it is"),
+    ));
+    if note.shares_unit_name() || files.has(&drop_ins::guard_file(&service)) {
+        plan.add(FileStep::remove_guard(&service));
+    }
+}
+
+/// Like [`hand_over`], for a node that stays in its unit.
+fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
+    let unit = &facts.note.legacy.unit;
+    plan.add(UnitStep::Stop(unit.clone()));
+    remove_rollback_files(plan, facts);
+    // An unfinished rollback may have left the files half exchanged, on a disk that is not mounted now.
+    if facts.stage == UpgradeStage::Unfinished {
+        plan.add_all(Step::start_without_node(unit));
+        plan.add(DataStep::Swap(DataDir::new(&facts.note.data_dir)));
+        plan.add(DataStep::give_to_legacy_user(&facts.note));
+        plan.add(UnitStep::Stop(unit.clone()));
+    }
+    plan.add_all(
+        kept.files_with_flag
+            .iter()
+            .cloned()
+            .map(FileStep::ChooseSqlite),
+    );
+    let file = drop_ins::kept_unit_variables_file(unit);
+    let purpose = format!("Choose the backend sqlite in {}", file.display());
+    let lines = kept
+        .variables
+        .iter()
+        .map(|(name, value)| drop_ins::variable_line(name, value));
+    plan.add(FileStep::write(file, lines.collect(), &purpose));
+    plan.add(FileStep::write(
+        facts.note.new_drop_in(),
+        drop_ins::kept_unit(unit, &kept.lines),
+        &format!("Have {unit} read that file, and run {NODE_PROGRAM}"),
+    ));
+    plan.add(FileStep::remove_guard(unit));
+}
+
+fn remove_rollback_files(plan: &mut Plan, facts: &UpgradeFacts) {
+    let unit = &facts.note.legacy.unit;
+    for path in [
+        drop_ins::on_sqlite_file(unit),
+        drop_ins::on_sqlite_variables_file(unit),
+    ] {
+        if facts.files.has(&path) {
+            plan.add(FileStep::remove(path));
+        }
+    }
+}
+
+fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, host: &HostFacts) {
+    let legacy = &facts.note.legacy;
+    // `systemctl disable` would also remove a link to the unit's file. The guard is enough for that one.
+    if legacy.was_enabled && !facts.note.shares_unit_name() && !facts.is_unit_linked {
+        plan.add(UnitStep::Disable(legacy.unit.clone()));
+    }
+    // The wrapper of a kept unit needs the path of the legacy program.
+    if facts.note.keeps_unit()
+        || host.kept_units().next().is_some()
+        || host
+            .legacy_nodes()
+            .any(|node| node.unit.name != legacy.unit)
+    {
+        return;
+    }
+    for program in &facts.hiding_places {
+        if facts.files.has(program) {
+            plan.add(FileStep::Rename {
+                from: program.clone(),
+                to: facts.files.unused_name(kept_name(program)),
+            });
+        }
+    }
+}

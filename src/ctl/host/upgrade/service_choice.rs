@@ -1,0 +1,93 @@
+//! Chooses the packaged service that replaces a legacy node.
+
+use crate::ctl::error::CtlError;
+use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::{PackagedService, is_packaged_unit};
+use crate::ctl::host::systemd::UnitFacts;
+use crate::fs::names::DataDir;
+use crate::migration::summary::DataSummary;
+
+/// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
+pub(super) fn choose(node: &FoundNode, facts: &HostFacts) -> Result<PackagedService, CtlError> {
+    let unit = &node.unit.name;
+    let notes = facts.notes.iter().filter(|it| it.legacy.unit != *unit);
+    let mut taken: Vec<_> = notes.map(UpgradeNote::new_unit).collect();
+    for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
+        let has_own_data = other.has_run && other.data_dir != node.data_dir;
+        if (has_own_data || other.process.is_some()) && !is_unused_default_node(other) {
+            taken.push(other.unit.name.clone());
+        }
+    }
+    let default = PackagedService::default();
+    let default_unit = UnitFacts::of(&default.unit())?;
+    if *unit == default.unit() {
+        return Ok(default);
+    }
+    if taken.is_empty() && default_unit.is_masked() {
+        return Err(Refusal::Masked(default.unit()).into());
+    }
+    if taken.is_empty() && default_unit.file.as_deref().is_some_and(is_packaged_unit) {
+        return Ok(default);
+    }
+    let name = instance_name(unit);
+    let mut service = PackagedService {
+        instance: Some(name.clone()),
+    };
+    for number in 2.. {
+        if !taken.contains(&service.unit()) && service.config_file() != default.config_file() {
+            break;
+        }
+        service.instance = Some(format!("{name}-{number}"));
+    }
+    Ok(service)
+}
+
+/// Whether it is the packaged `aspen-node.service`, which was started as the installation suggests, and
+/// has no keys and no other members. Its files stay where they are.
+fn is_unused_default_node(node: &FoundNode) -> bool {
+    let is_default = !node.is_legacy && node.unit.name == PackagedService::default().unit();
+    let has_own_file = node.unit.file.as_deref().is_some_and(is_packaged_unit);
+    let is_empty = |data: DataSummary| data.keys == 0 && data.membership.nodes.len() == 1;
+    is_default
+        && has_own_file
+        && DataSummary::read(&DataDir::new(&node.data_dir))
+            .is_ok_and(|data| data.is_some_and(is_empty))
+}
+
+/// The part of a unit's name that tells it from other nodes, in characters that need no escape.
+fn instance_name(unit: &str) -> String {
+    let stem = unit.trim_end_matches(".service");
+    let own = stem.split_once('@').map_or(stem, |(_, instance)| instance);
+    let own = own
+        .trim_start_matches("aspen-node-")
+        .trim_start_matches("aspen-");
+    own.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_")
+}
+
+/// What the operator must know because the service has another name than the legacy unit, or than usual.
+pub(super) fn warnings(node: &FoundNode, note: &UpgradeNote, facts: &HostFacts) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
+        warnings.push(format!(
+            "These units depend on {}, which no longer starts: {}. Have them name {} instead, or use --keep-unit.",
+            node.unit.name,
+            node.unit.dependents.join(", "),
+            note.service.unit()
+        ));
+    }
+    let service = note.service.unit();
+    if note.service.instance.is_some() {
+        warnings.push(format!(
+            "This node becomes {service}. The nightly backup, and aspenctl without --endpoint {}, use \
+             aspen-node.service, and so not this node.",
+            note.listen
+        ));
+    } else if !note.shares_unit_name() && facts.node(&service).is_some_and(is_unused_default_node) {
+        warnings.push(format!(
+            "{service} has been started before, but has no keys. This node takes its place."
+        ));
+    }
+    warnings
+}

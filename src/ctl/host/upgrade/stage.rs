@@ -1,0 +1,87 @@
+//! How far the upgrade of a node has come.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use super::to_sqlite;
+use crate::config::settings::Backend;
+use crate::config::{rewrite, translate};
+use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service;
+use crate::fs::durable;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UpgradeStage {
+    /// No command has begun on this node.
+    New,
+    /// An upgrade or a rollback has begun.
+    Unfinished,
+    /// The upgrade was complete, and something else has undone a part of it.
+    Disturbed,
+}
+
+/// Whether something has undone a part of a complete upgrade.
+pub(super) fn is_disturbed(note: &UpgradeNote, facts: &HostFacts) -> bool {
+    if note.keeps_unit() {
+        return !durable::exists(&note.new_drop_in());
+    }
+    let config = note.service.config_file();
+    // An operator may go on using the former file, as long as it works.
+    let cannot_start = |node: &FoundNode| {
+        !to_sqlite::is_due(node)
+            && (node.unit.has_failed()
+                || !is_readable_by_service(&config)
+                || require_usable_config(node).is_err())
+    };
+    has_legacy_unit_again(note, facts)
+        || !durable::exists(&config)
+        || has_former_config_again(note) && facts.node(&note.new_unit()).is_some_and(cannot_start)
+}
+
+/// Whether the service has a legacy configuration file, or the one that the upgrade has set aside.
+pub(super) fn has_former_config_again(note: &UpgradeNote) -> bool {
+    let config = note.service.config_file();
+    let text = rewrite::text_of(&config);
+    let former = note
+        .displaced(&config)
+        .map(|file| rewrite::text_of(&file.aside));
+    durable::exists(&config) && (translate::is_legacy_file(&text) || former == Some(text))
+}
+
+fn is_readable_by_service(file: &Path) -> bool {
+    let (Ok(user), Ok(file)) = (service::owner(), durable::metadata(file)) else {
+        return false;
+    };
+    let permission = if file.gid() == user.gid { 0o040 } else { 0o004 };
+    file.uid() == user.uid || file.mode() & permission != 0
+}
+
+/// Fails if the next start of an upgraded service would not find its data in SQLite.
+pub(super) fn require_usable_config(node: &FoundNode) -> Result<(), Refusal> {
+    let unit = node.unit.name.clone();
+    let loaded = node.wrapped.launch.load(None);
+    let settings = loaded
+        .map_err(|error| Refusal::settings(&unit, &error))?
+        .0
+        .settings;
+    let dir = &settings.node.data_dir;
+    let reason = if !durable::has_node_data(dir) {
+        format!(
+            "there is no data in {}. Mount its disk, or correct node.data_dir",
+            dir.display()
+        )
+    } else if settings.cluster.storage_backend == Backend::Redb {
+        "they choose redb, but the data is in SQLite. Set storage_backend to sqlite".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::Settings { unit, reason })
+}
+
+/// As after a run of the playbook that had installed the legacy node.
+pub(super) fn has_legacy_unit_again(note: &UpgradeNote, facts: &HostFacts) -> bool {
+    let unit = facts.node(&note.legacy.unit).map(|node| &node.unit);
+    note.shares_unit_name() && unit.is_some_and(|unit| !unit.is_masked() && !unit.reports_readiness)
+}
