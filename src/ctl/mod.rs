@@ -412,7 +412,7 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
 fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
     let json = arguments.json || arguments.report;
     if arguments.report {
-        host::cluster::via::begin_as_member()?;
+        host::cluster::remote::begin_as_member()?;
     }
     require_one_reader_of_input(arguments)?;
     let mut connection = arguments.connection.clone();

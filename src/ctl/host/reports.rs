@@ -1,4 +1,4 @@
-//! What the commands with `--via` share: each makes a dry run on every member, and turns their reports into
+//! What the commands with `--remote` share: each makes a dry run on every member, and turns their reports into
 //! a plan whose steps run the same command there.
 
 use std::collections::BTreeMap;
@@ -7,12 +7,12 @@ use serde_json::json;
 
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::via::{MemberReport, MemberReports, RemoteHosts};
+use crate::ctl::host::cluster::remote::{MemberReport, MemberReports, RemoteHosts};
 use crate::ctl::host::cluster::with_port;
 use crate::ctl::host::plan::{FactSheet, Plan};
 use crate::ctl::host::steps::ClusterStep;
 
-/// All that a member says after a failure. The command with `--via` has the advice for the cluster.
+/// All that a member says after a failure. The command with `--remote` has the advice for the cluster.
 pub(super) const MEMBER_FAILURE: &str = "No write is lost.";
 
 /// The members whose report has what `is_wanted` accepts.
@@ -101,7 +101,7 @@ pub(super) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
     sheet
 }
 
-/// The arguments of `upgrade --via` on each member.
+/// The arguments of `upgrade --remote` on each member.
 pub(super) fn upgrade_arguments(is_live: bool) -> &'static str {
     if is_live {
         "upgrade --cluster - --with-others --live"

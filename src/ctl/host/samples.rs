@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::cluster::via::{MemberReport, MemberReports, RemoteHosts};
+use super::cluster::remote::{MemberReport, MemberReports, RemoteHosts};
 use super::facts::files::FileListing;
 use super::facts::start::Space;
 use super::note::UpgradeNote;

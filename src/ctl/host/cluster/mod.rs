@@ -3,15 +3,15 @@
 //! - `file` reads and makes cluster files, and `history` tells an edited one from an outdated one.
 //! - `certificates` is their CA, and `credentials` has their tokens and their secret.
 //! - `access` asks the members that a file names, and `survey` finds their cluster as it is now.
-//! - `via` runs a command on other machines.
+//! - `remote` runs a command on other machines.
 
 pub(super) mod access;
 pub(super) mod certificates;
 pub(super) mod credentials;
 pub(in crate::ctl) mod file;
 pub(super) mod history;
+pub(in crate::ctl) mod remote;
 pub(super) mod survey;
-pub(in crate::ctl) mod via;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 

@@ -3,7 +3,7 @@
 //! The running cluster is the source of truth, and the file may be out of date. `cluster::survey` asks the
 //! members, and corrects its lines by them. `probe` tries the file's credentials on them. `facts` adds this
 //! machine, `decision` chooses the id and the way to join, `config` works out the settings, and `plan` has
-//! the steps. `via` does it on all members.
+//! the steps. `remote` does it on all members.
 
 mod config;
 mod decision;
@@ -12,9 +12,9 @@ mod facts;
 mod model;
 mod plan;
 mod probe;
+mod remote;
 #[cfg(test)]
 mod tests;
-mod via;
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use self::decision::{JoinAction, JoinDecision};
 use self::facts::{Caller, JoinFacts, JoinRequest};
-use super::cluster::via::parse_template;
+use super::cluster::remote::parse_template;
 use super::cluster::{file, host_of, is_local, port_of};
 use super::facts::nodes::HostFacts;
 use super::facts::start::Space;
@@ -72,7 +72,7 @@ pub(crate) struct JoinOptions {
     consent: ConsentOptions,
 }
 
-/// `--via` puts the result into a command line.
+/// `--remote` puts the result into a command line.
 fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
     let id = words::bare(text.trim_end_matches([':', '.']));
     if id.is_empty() || !id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
@@ -85,7 +85,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     let intended = options.cluster_id.as_deref();
     if let Some(template) = &options.via {
-        return via::run_on_all(
+        return remote::run_on_all(
             template,
             file::read(&options.file)?,
             options.replace,

@@ -1,13 +1,13 @@
 //! `aspenctl rollback`: `facts` reads the machine, `legacy_unit` tries that unit, and `plan` decides the
-//! steps. `via` has all members of a cluster go back, and `leader` asks how they fare then.
+//! steps. `remote` has all members of a cluster go back, and `leader` asks how they fare then.
 
 mod facts;
 mod leader;
 mod legacy_unit;
 mod plan;
+pub(super) mod remote;
 #[cfg(test)]
 mod tests;
-pub(super) mod via;
 
 use std::path::PathBuf;
 
@@ -16,11 +16,11 @@ use serde_json::json;
 
 use self::facts::RollbackFacts;
 pub(super) use self::facts::legacy_limits;
-use self::via::RollbackPart;
+use self::remote::RollbackPart;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::via::parse_template;
+use crate::ctl::host::cluster::remote::parse_template;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::lock;
 use crate::ctl::host::note::UpgradeNote;
@@ -69,7 +69,7 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
         return Err(Refusal::EarlierController.into());
     }
     if let Some(template) = &options.via {
-        return via::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
+        return remote::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }
     let _lock = lock::share_host(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
@@ -101,13 +101,13 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
             } else if options.part == Some(RollbackPart::Limits) {
                 plan.warnings = legacy_limits(&DataDir::new(&legacy.data_dir));
             }
-            via::report_legacy_node(&mut plan, has_leader);
+            remote::report_legacy_node(&mut plan, has_leader);
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
         [note] => {
             let _lock = lock::take_node(&note.legacy.unit, &options.consent)?;
             if let Some(part) = options.part {
-                let plan = via::plan_of_part(part, note, &host)?;
+                let plan = remote::plan_of_part(part, note, &host)?;
                 return plan.carry_out(&options.consent, json, FactSheet::default);
             }
             let facts = RollbackFacts::read(note, &host)?;

@@ -19,7 +19,7 @@ use self::plan::{Fingerprints, Round, holder_of_new_token, rounds};
 use super::cluster::credentials::{Credential, CredentialPair};
 use super::cluster::file::random_secret;
 use super::cluster::host_of;
-use super::cluster::via::{MemberReports, RemoteHosts, parse_template};
+use super::cluster::remote::{MemberReports, RemoteHosts, parse_template};
 use super::facts::nodes::HostFacts;
 use super::lock::{require_root_and_systemd, take_host};
 use super::own_service::OwnService;

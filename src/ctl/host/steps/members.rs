@@ -8,7 +8,7 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::via::RemoteHosts;
+use crate::ctl::host::cluster::remote::RemoteHosts;
 use crate::ctl::host::wait::patiently;
 use crate::format::wire::api::requests::Role;
 

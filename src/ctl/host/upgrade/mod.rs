@@ -7,7 +7,7 @@
 //! - `kept_unit` makes the note of a node that stays in its own unit.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
-//! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
+//! - `to_sqlite` does both for a node of this release on redb, and `remote` for all members of a cluster.
 //! - `ownership` gives the service its files again at each later start.
 
 mod candidates;
@@ -20,6 +20,7 @@ mod legacy_node;
 mod member;
 mod ownership;
 mod plan;
+mod remote;
 mod running_node;
 mod sandbox;
 mod service_choice;
@@ -28,7 +29,6 @@ mod stage;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;
-mod via;
 
 use std::path::PathBuf;
 
@@ -42,7 +42,7 @@ use self::facts::UpgradeFacts;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
 use super::cluster::file;
-use super::cluster::via::parse_template;
+use super::cluster::remote::parse_template;
 use super::facts::nodes::HostFacts;
 use super::lock::take_host;
 use super::note::UpgradeNote;
@@ -112,7 +112,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (&options.via, cluster.clone()) {
-        return via::run_on_all(template, file, options.live, consent, json);
+        return remote::run_on_all(template, file, options.live, consent, json);
     }
     let _lock = take_host(consent)?;
     let mut unit = options.unit.as_deref().map(full_unit_name);

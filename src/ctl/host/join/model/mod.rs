@@ -184,7 +184,7 @@ impl Operator {
                 samples::report(serde_json::from_value(found.into()).unwrap()),
             );
         }
-        for step in super::via::plan("false {host}", &file, &reports, arguments)?.steps {
+        for step in super::remote::plan("false {host}", &file, &reports, arguments)?.steps {
             let Step::Cluster(ClusterStep::Remote {
                 ids,
                 arguments: remote,

@@ -1,4 +1,4 @@
-//! The plan of `aspenctl upgrade --via`.
+//! The plan of `aspenctl upgrade --remote`.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::via::{MemberReports, RemoteHosts};
+use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::plan::{Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::reports::{self, has_steps, members_with, plan_of, remote_step};
@@ -66,8 +66,9 @@ fn plan(
         .all(|report| report.found.is_new && report.found.running)
     {
         let asked = remotes.clone();
-        plan.warnings_after_undo =
-            Some(Box::new(move || rollback::via::warnings_after_undo(&asked)));
+        plan.warnings_after_undo = Some(Box::new(move || {
+            rollback::remote::warnings_after_undo(&asked)
+        }));
         let remotes = remotes.clone();
         let access = access.clone();
         let undo = Undo::Opposite(Box::new(move || undo(&remotes, &access)));
@@ -85,7 +86,7 @@ fn undo(remotes: &RemoteHosts, access: &ClusterAccess) -> Result<Vec<Step>, CtlE
         let reason = "a quorum of the members has been upgraded, and the cluster serves.";
         return Err(CtlError::Transient(reason.to_owned()));
     }
-    Ok(rollback::via::read_and_plan(remotes)?.steps)
+    Ok(rollback::remote::read_and_plan(remotes)?.steps)
 }
 
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.

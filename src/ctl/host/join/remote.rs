@@ -1,4 +1,4 @@
-//! `aspenctl join --via`. It works on the members that the cluster has, and on the new lines of the file.
+//! `aspenctl join --remote`. It works on the members that the cluster has, and on the new lines of the file.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::is_local;
+use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::cluster::survey::ClusterSurvey;
-use crate::ctl::host::cluster::via::{MemberReports, RemoteHosts};
 use crate::ctl::host::plan::Plan;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::reports::{self, members_with, plan_of, remote_step};
