@@ -11,7 +11,7 @@
 //! - `systemd` asks the service manager, and `drop_ins` has the files that are written for it.
 //! - `service` has the paths of a packaged service, and `own_service` its present state.
 //! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
-//! - `note` is what an upgrade records for a rollback.
+//! - `upgrade_record` is what an upgrade records for a rollback.
 //! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
 //!   into a member's settings, and `reports` makes a plan of what the members answer.
 //! - `figures` and `summary` describe the data, before and after a command.
@@ -32,7 +32,6 @@ pub(super) mod join;
 mod lock;
 mod member_setup;
 mod nightly_backups;
-mod note;
 mod own_service;
 mod plan;
 pub(super) mod refusal;
@@ -54,6 +53,7 @@ mod summary;
 mod systemd;
 mod unit_paths;
 pub(super) mod upgrade;
+mod upgrade_record;
 mod wait;
 
 use std::path::Path;

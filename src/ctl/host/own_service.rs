@@ -43,7 +43,7 @@ impl OwnService {
         // A corrupt source keeps a live upgrade from completing. An unfinished rollback has a guard.
         let is_guarded = durable::exists(&drop_ins::guard_file(&unit));
         if let Some(unfinished) = facts
-            .notes
+            .records
             .iter()
             .find(|it| !it.is_complete && it.concerns(&unit))
             && let marker = DataDir::new(&unfinished.data_dir).live_migration_unfinished()
@@ -78,14 +78,14 @@ impl OwnService {
             launch,
             loaded,
         };
-        own.require_no_note_needed(facts)?;
+        own.require_no_record_needed(facts)?;
         Ok(own)
     }
 
-    /// A node must stay repairable without the note of its upgrade. The note is needed only while the
+    /// A node must stay repairable without the record of its upgrade. The record is needed only while the
     /// machine itself shows that an upgrade or a rollback is unfinished.
-    fn require_no_note_needed(&self, facts: &HostFacts) -> Result<(), Refusal> {
-        let Some(note) = facts.unreadable_notes.first() else {
+    fn require_no_record_needed(&self, facts: &HostFacts) -> Result<(), Refusal> {
+        let Some(record) = facts.unreadable_records.first() else {
             return Ok(());
         };
         let unit = self.service.unit();
@@ -98,12 +98,12 @@ impl OwnService {
             || legacy_files::is_swapping(&dir)
             || legacy_files::suits_legacy_node(&dir)
         {
-            return Err(note.refusal());
+            return Err(record.refusal());
         }
         output::stderr_line(&format!(
             "Warning: {} cannot be read: {}. Only aspenctl upgrade and rollback need it.",
-            note.file.display(),
-            note.reason
+            record.file.display(),
+            record.reason
         ));
         Ok(())
     }
@@ -152,7 +152,7 @@ impl OwnService {
             // The packaged unit may lead to the same directory.
             let is_kept = facts
                 .kept_units()
-                .any(|note| note.data_dir == node.data_dir);
+                .any(|record| record.data_dir == node.data_dir);
             !node.is_legacy && !is_kept && (node.has_run || has_lock || node.unit.is_enabled)
         };
         let nodes = facts.nodes.iter().filter(is_in_use);
@@ -217,11 +217,11 @@ impl OwnService {
 fn require_not_kept(facts: &HostFacts, unit: Option<&str>) -> Result<(), Refusal> {
     match facts
         .kept_units()
-        .find(|note| unit.is_none_or(|unit| note.concerns(unit)))
+        .find(|record| unit.is_none_or(|unit| record.concerns(unit)))
     {
-        Some(note) => Err(Refusal::KeptUnit {
-            unit: note.new_unit(),
-            data_dir: note.data_dir.clone(),
+        Some(record) => Err(Refusal::KeptUnit {
+            unit: record.new_unit(),
+            data_dir: record.data_dir.clone(),
         }),
         None => Ok(()),
     }

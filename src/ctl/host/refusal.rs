@@ -303,7 +303,7 @@ pub(in crate::ctl) enum Refusal {
          {BY_HAND}",
         file.display()
     )]
-    UnreadableNote { file: PathBuf, reason: String },
+    UnreadableRecord { file: PathBuf, reason: String },
     #[error("the legacy node needs {}, which is gone. Put it back, or see {BY_HAND}", .0.display())]
     LegacyFileGone(PathBuf),
     #[error(
@@ -379,7 +379,7 @@ impl Refusal {
             Self::NoIntactMajority(_)
             | Self::OtherData
             | Self::SeveralClusters(_)
-            | Self::UnreadableNote { .. }
+            | Self::UnreadableRecord { .. }
             | Self::OtherNode { .. }
             | Self::Removed(_)
             | Self::DataLost(_) => Exit::Data,

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use super::cluster::remote::{MemberReport, MemberReports, RemoteHosts};
 use super::facts::files::FileListing;
 use super::facts::start::Space;
-use super::note::UpgradeNote;
 use super::own_service::OwnService;
 use super::service::PackagedService;
+use super::upgrade_record::UpgradeRecord;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
@@ -20,17 +20,17 @@ use crate::migration::summary::DataSummary;
 pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";
 
-/// A note that release 0.5.0 has written, such as `kv-upgraded`.
-pub(super) fn note(name: &str) -> UpgradeNote {
+/// A record that release 0.5.0 has written, such as `kv-upgraded`.
+pub(super) fn record(name: &str) -> UpgradeRecord {
     let path = format!("tests/fixtures/release-0.5.0/machines/{name}.note.json");
     let bytes = std::fs::read(common::paths::repository().join(path)).unwrap();
-    UpgradeNote::parse(&bytes).unwrap()
+    UpgradeRecord::parse(&bytes).unwrap()
 }
 
 /// A machine on which just these files exist. A relative path is that of a unit or a drop-in.
-pub(super) fn files(note: &UpgradeNote, paths: &[&str]) -> FileListing {
+pub(super) fn files(record: &UpgradeRecord, paths: &[&str]) -> FileListing {
     let paths: BTreeSet<_> = paths.iter().map(|it| Path::new(UNITS).join(it)).collect();
-    FileListing::with_paths(note.directories(&[LEGACY_PROGRAM.into()]), paths)
+    FileListing::with_paths(record.directories(&[LEGACY_PROGRAM.into()]), paths)
 }
 
 pub(super) fn config(text: &str) -> LoadedConfig {
@@ -83,7 +83,7 @@ pub(super) fn own_service() -> OwnService {
 
 /// A file of three members that release 0.5.0 has written.
 pub(super) fn cluster_file() -> ClusterFile {
-    note("cluster-upgraded-3").cluster_file().unwrap()
+    record("cluster-upgraded-3").cluster_file().unwrap()
 }
 
 pub(super) fn remotes() -> RemoteHosts {

@@ -133,9 +133,9 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
         );
         texts.insert(name.clone(), text);
     }
-    for note in &host.notes {
-        let name = &note.legacy.unit;
-        if !note.is_complete {
+    for record in &host.records {
+        let name = &record.legacy.unit;
+        if !record.is_complete {
             let advice = format!(
                 "Run that command again, or: {}",
                 host.command_for("upgrade", name)
@@ -143,19 +143,19 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
             let text = format!(
                 "The upgrade or rollback of {name} is unfinished. No write is lost.\n  {advice}"
             );
-            texts.insert(note.new_unit(), text);
-        } else if note.keeps_unit()
+            texts.insert(record.new_unit(), text);
+        } else if record.keeps_unit()
             && let Ok(unit) = UnitFacts::of(name)
         {
             let text = if unit.active_state == "active" {
                 format!(
                     "{name} is running.\n  To ask it, run: aspenctl --endpoint {} status",
-                    dialled(note.listen)
+                    dialled(record.listen)
                 )
             } else {
                 describe(&unit, asked, host)
             };
-            texts.insert(note.new_unit(), text);
+            texts.insert(record.new_unit(), text);
         }
     }
     texts

@@ -9,11 +9,11 @@ use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::backend_choice::chooses_redb;
-use crate::ctl::host::note::{UnreadableNote, UpgradeNote};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{PackagedService, is_packaged_unit};
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{self, UnitFacts, trial};
+use crate::ctl::host::upgrade_record::{UnreadableRecord, UpgradeRecord};
 use crate::ctl::host::{drop_ins, read_text};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
@@ -43,8 +43,8 @@ pub(in crate::ctl::host) struct HostFacts {
     pub(crate) unsupervised: Vec<NodeProcess>,
     /// Stopped units that may be a node's, but that systemd could not start, each with the reason.
     pub(crate) broken_units: Vec<(String, String)>,
-    pub(crate) notes: Vec<UpgradeNote>,
-    pub(crate) unreadable_notes: Vec<UnreadableNote>,
+    pub(crate) records: Vec<UpgradeRecord>,
+    pub(crate) unreadable_records: Vec<UnreadableRecord>,
 }
 
 impl HostFacts {
@@ -77,20 +77,20 @@ impl HostFacts {
             node.process.is_some() || !node.is_legacy || !is_used
         });
         processes.retain(|process| process.is_legacy);
-        let (notes, unreadable_notes) = UpgradeNote::read_all();
+        let (records, unreadable_records) = UpgradeRecord::read_all();
         Ok(Self {
             nodes,
             unsupervised: processes,
             broken_units,
-            notes,
-            unreadable_notes,
+            records,
+            unreadable_records,
         })
     }
 
-    /// For the commands that act on the notes.
-    pub(crate) fn require_readable_notes(&self) -> Result<(), Refusal> {
-        match self.unreadable_notes.first() {
-            Some(note) => Err(note.refusal()),
+    /// For the commands that act on the records.
+    pub(crate) fn require_readable_records(&self) -> Result<(), Refusal> {
+        match self.unreadable_records.first() {
+            Some(record) => Err(record.refusal()),
             None => Ok(()),
         }
     }
@@ -99,34 +99,34 @@ impl HostFacts {
         self.nodes.iter().find(|node| node.unit.name == unit)
     }
 
-    /// Adds the units that a stop of `unit` takes along to `note`, so that any later command starts them
+    /// Adds the units that a stop of `unit` takes along to `record`, so that any later command starts them
     /// again. Fails if the node comes back under another name, since they then could not start.
-    pub(crate) fn note_bound_units(
+    pub(crate) fn record_bound_units(
         &self,
         unit: &str,
-        note: &mut UpgradeNote,
+        record: &mut UpgradeRecord,
     ) -> Result<(), Refusal> {
         let bound = self
             .node(unit)
             .map(|node| node.bound_units.clone())
             .unwrap_or_default();
-        if !bound.is_empty() && !note.shares_unit_name() {
+        if !bound.is_empty() && !record.shares_unit_name() {
             let unit = unit.to_owned();
             return Err(Refusal::BoundUnits { unit, bound });
         }
-        note.stopped_units.extend(bound);
+        record.stopped_units.extend(bound);
         Ok(())
     }
 
-    pub(crate) fn note(&self, legacy_unit: &str) -> Option<&UpgradeNote> {
-        self.notes
+    pub(crate) fn record(&self, legacy_unit: &str) -> Option<&UpgradeRecord> {
+        self.records
             .iter()
-            .find(|note| note.legacy.unit == legacy_unit)
+            .find(|record| record.legacy.unit == legacy_unit)
     }
 
-    /// The notes of the nodes that have stayed in their own units.
-    pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeNote> {
-        self.notes.iter().filter(|note| note.keeps_unit())
+    /// The records of the nodes that have stayed in their own units.
+    pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeRecord> {
+        self.records.iter().filter(|record| record.keeps_unit())
     }
 
     /// The nodes of this release in units that the operator has set up without `aspenctl upgrade`.
@@ -135,7 +135,7 @@ impl HostFacts {
             let name = &node.unit.name;
             // A stopped node that has lost its directory passes for a legacy one.
             let has_lost_all = !node.has_run && programs::is_packaged_node(&node.wrapped.program);
-            let is_own_unit = PackagedService::named(name).is_none() && self.note(name).is_none();
+            let is_own_unit = PackagedService::named(name).is_none() && self.record(name).is_none();
             is_own_unit && (!node.is_legacy || has_lost_all)
         })
     }
@@ -148,21 +148,21 @@ impl HostFacts {
     /// The command line that does `verb` for the legacy node `unit`.
     pub(crate) fn command_for(&self, verb: &str, unit: &str) -> String {
         let has_other_legacy_node = self.legacy_nodes().any(|node| node.unit.name != unit);
-        if has_other_legacy_node || self.notes.iter().any(|note| note.legacy.unit != unit) {
+        if has_other_legacy_node || self.records.iter().any(|record| record.legacy.unit != unit) {
             return format!("aspenctl {verb} --unit {}", shell_quote::word(unit));
         }
         format!("aspenctl {verb}")
     }
 
     /// What to do if `verb`, which is `upgrade` or `rollback`, has failed and was not undone.
-    pub(crate) fn advice_after_failure(&self, verb: &str, note: &UpgradeNote) -> String {
+    pub(crate) fn advice_after_failure(&self, verb: &str, record: &UpgradeRecord) -> String {
         let opposite = if verb == "upgrade" {
             "rollback"
         } else {
             "upgrade"
         };
-        let mut other_way = self.command_for(opposite, &note.legacy.unit);
-        if note.listed_members() > 1 {
+        let mut other_way = self.command_for(opposite, &record.legacy.unit);
+        if record.listed_members() > 1 {
             other_way = format!("aspenctl {opposite} on all members at the same time");
         }
         format!(
@@ -173,8 +173,11 @@ impl HostFacts {
     /// The legacy nodes that have run, and that no upgrade has begun to replace.
     pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(|node| {
-            let is_replaced = self.notes.iter().any(|it| it.legacy.unit == node.unit.name);
-            let mut unreadable = self.unreadable_notes.iter();
+            let is_replaced = self
+                .records
+                .iter()
+                .any(|it| it.legacy.unit == node.unit.name);
+            let mut unreadable = self.unreadable_records.iter();
             let was_stopped_for_upgrade =
                 node.process.is_none() && unreadable.any(|it| it.legacy_unit == node.unit.name);
             node.is_legacy && node.has_run && !is_replaced && !was_stopped_for_upgrade

@@ -1,7 +1,7 @@
 //! The plan of `join`. It reads and changes nothing.
 //!
 //! The cluster removes a former member only once its successor runs, so no failure on the machine costs
-//! the cluster a member. The new id and role are noted first, for a run that has to be repeated.
+//! the cluster a member. The new id and role are recorded first, for a run that has to be repeated.
 
 use std::collections::BTreeSet;
 

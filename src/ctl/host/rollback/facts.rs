@@ -11,11 +11,11 @@ use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::start::Space;
 use crate::ctl::host::facts::{programs, wrapper};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::NODE_PROGRAM;
 use crate::ctl::host::steps::legacy_files;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::wait::PATIENCE;
 use crate::format::Kind;
 use crate::format::entry::{Entry, Payload, Request};
@@ -29,7 +29,7 @@ use crate::storage::log;
 pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
 pub(super) struct RollbackFacts {
-    pub(super) note: UpgradeNote,
+    pub(super) record: UpgradeRecord,
     pub(super) files: FileListing,
     /// The paths at which a legacy program hides a packaged one.
     pub(super) hiding_places: Vec<PathBuf>,
@@ -69,25 +69,25 @@ pub(super) struct DataFigures {
 
 impl RollbackFacts {
     /// Fails if the legacy node could not run again.
-    pub(super) fn read(note: &UpgradeNote, host: &HostFacts) -> Result<Self, CtlError> {
-        let mut facts = Self::read_files(note, host);
-        if host.running_legacy_node(&note.legacy.unit).is_none() {
+    pub(super) fn read(record: &UpgradeRecord, host: &HostFacts) -> Result<Self, CtlError> {
+        let mut facts = Self::read_files(record, host);
+        if host.running_legacy_node(&record.legacy.unit).is_none() {
             facts.read_legacy_unit(host, false)?;
-            require_same_data(note, host)?;
-            host.note_bound_units(&note.new_unit(), &mut facts.note)?;
-            facts.data = DataState::read(&DataDir::new(&note.data_dir));
+            require_same_data(record, host)?;
+            host.record_bound_units(&record.new_unit(), &mut facts.record)?;
+            facts.data = DataState::read(&DataDir::new(&record.data_dir));
         }
         Ok(facts)
     }
 
-    pub(super) fn read_files(note: &UpgradeNote, host: &HostFacts) -> Self {
+    pub(super) fn read_files(record: &UpgradeRecord, host: &HostFacts) -> Self {
         let hiding_places = programs::hiding_places();
-        let service = host.node(&note.new_unit());
+        let service = host.node(&record.new_unit());
         Self {
-            note: note.clone(),
-            files: FileListing::read(note.directories(&hiding_places)),
+            record: record.clone(),
+            files: FileListing::read(record.directories(&hiding_places)),
             hiding_places,
-            is_program_overwritten: programs::is_packaged_node(&note.legacy.program),
+            is_program_overwritten: programs::is_packaged_node(&record.legacy.program),
             files_that_choose_redb: Vec::new(),
             data: DataState::InUseByLegacyNode,
             is_service_up: service.is_some_and(|node| node.unit.is_up()),
@@ -106,14 +106,14 @@ impl RollbackFacts {
         if !will_keep_program {
             self.require_legacy_program()?;
         }
-        self.note.legacy.listen = legacy_unit::check(&self.note, &self.files)?;
-        self.files_that_choose_redb = files_that_choose_redb(&self.note, &self.files, host)?;
+        self.record.legacy.listen = legacy_unit::check(&self.record, &self.files)?;
+        self.files_that_choose_redb = files_that_choose_redb(&self.record, &self.files, host)?;
         Ok(())
     }
 
     pub(super) fn require_legacy_files(&self) -> Result<(), Refusal> {
-        let legacy = &self.note.legacy;
-        let is_present = |path: &Path| self.note.present_place(path, &self.files).is_some();
+        let legacy = &self.record.legacy;
+        let is_present = |path: &Path| self.record.present_place(path, &self.files).is_some();
         let gone = |path: &Path| Err(Refusal::LegacyFileGone(path.to_owned()));
         let Some(unit_file) = &legacy.unit_file else {
             return Err(Refusal::Overwritten("unit"));
@@ -126,7 +126,7 @@ impl RollbackFacts {
     }
 
     pub(super) fn require_legacy_program(&self) -> Result<(), Refusal> {
-        let program = &self.note.legacy.program;
+        let program = &self.record.legacy.program;
         if self.is_program_overwritten {
             let kept = programs::kept_name(Path::new(NODE_PROGRAM));
             if !self.files.has(&kept) {
@@ -204,37 +204,37 @@ fn most_pairs_in(path: &Path) -> usize {
 }
 
 /// What is left in the former directory of a service that has moved may be old.
-fn require_same_data(note: &UpgradeNote, host: &HostFacts) -> Result<(), Refusal> {
-    let service = host.node(&note.new_unit());
-    let Some(service) = service.filter(|it| note.is_complete && it.has_run) else {
+fn require_same_data(record: &UpgradeRecord, host: &HostFacts) -> Result<(), Refusal> {
+    let service = host.node(&record.new_unit());
+    let Some(service) = service.filter(|it| record.is_complete && it.has_run) else {
         return Ok(());
     };
-    if durable::is_same_dir(&service.data_dir, &note.data_dir) {
+    if durable::is_same_dir(&service.data_dir, &record.data_dir) {
         return Ok(());
     }
-    if durable::has_node_data(&note.data_dir) {
-        let (former, present) = (note.data_dir.display(), service.data_dir.display());
+    if durable::has_node_data(&record.data_dir) {
+        let (former, present) = (record.data_dir.display(), service.data_dir.display());
         let reason = format!(
             "they lead to {present}, but the upgrade left the data in {former}, and both hold a store. \
              Overwrite neither. If the configuration was replaced by mistake, save any new keys (aspenctl \
              export), set node.data_dir to {former}, and restart the node. Only if you have copied the \
              data to {present} on purpose, set the old files in {former} aside"
         );
-        let unit = note.new_unit();
+        let unit = record.new_unit();
         return Err(Refusal::Settings { unit, reason });
     }
     Err(Refusal::DataMoved {
-        former: note.data_dir.clone(),
+        former: record.data_dir.clone(),
         present: service.data_dir.clone(),
     })
 }
 
 fn files_that_choose_redb(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     listing: &FileListing,
     host: &HostFacts,
 ) -> Result<Vec<PathBuf>, Refusal> {
-    let legacy = &note.legacy;
+    let legacy = &record.legacy;
     let mut command = legacy.command.clone();
     command
         .variables
@@ -264,7 +264,7 @@ fn files_that_choose_redb(
         return Err(fixed(file, None));
     }
     files.retain(|file| {
-        let aside = note.displaced(file).filter(|file| file.is_aside(listing));
+        let aside = record.displaced(file).filter(|file| file.is_aside(listing));
         read_text(aside.map_or(file, |file| &file.aside)).is_some_and(|text| chooses_redb(&text))
     });
     for other in host

@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::endpoints::Endpoints;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::plan::FactSheet;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 
 /// Enough for several elections of the legacy release.
 const ELECTION_TIME: Duration = Duration::from_secs(15);
@@ -66,14 +66,14 @@ pub(super) fn stays_missing(mut fetch: impl FnMut() -> Vec<bool>) -> bool {
 
 /// Like [`stays_missing`], for a member that cannot run commands on the others. It asks its own node, and
 /// the one that this names as the leader.
-pub(super) fn stays_missing_for(note: &UpgradeNote) -> bool {
-    let members = note
+pub(super) fn stays_missing_for(record: &UpgradeRecord) -> bool {
+    let members = record
         .cluster_file()
         .map(|file| file.members)
         .unwrap_or_default();
     let mut follows_unseen_leader = false;
     let is_missing = stays_missing(|| {
-        let Some(own) = RaftMetrics::of(&note.legacy.listen) else {
+        let Some(own) = RaftMetrics::of(&record.legacy.listen) else {
             return Vec::new();
         };
         let named = own

@@ -7,15 +7,15 @@ use crate::config::translate::Translation;
 use crate::ctl::host::drop_ins::{self, for_instance};
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::{hooks, wrapper};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{UnitFacts, trial};
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::{durable, names};
 
 /// Returns where the legacy node is going to listen.
-pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAddr, Refusal> {
-    let legacy = &note.legacy;
+pub(super) fn check(record: &UpgradeRecord, files: &FileListing) -> Result<SocketAddr, Refusal> {
+    let legacy = &record.legacy;
     let broken = |reason| Refusal::BrokenUnit {
         unit: legacy.unit.clone(),
         reason,
@@ -24,10 +24,10 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     if unit.is_masked() {
         return Err(Refusal::Masked(unit.name));
     }
-    if unit.has_bad_setting() && !note.shares_unit_name() {
+    if unit.has_bad_setting() && !record.shares_unit_name() {
         return Err(Refusal::bad_setting(&unit.name));
     }
-    let unit_files = unit_files(note, &unit, files);
+    let unit_files = unit_files(record, &unit, files);
     let settings = UnitSettings::read(&unit_files).located_at(unit_files.first());
     if let Some(check) = hooks::needing(&settings, [names::STATE_MACHINE_REDB, names::RAFT_LOG]) {
         let files = Vec::from_iter(unit_files.iter().map(|file| file.to_string_lossy()));
@@ -39,7 +39,7 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     let config = legacy
         .config_file
         .as_ref()
-        .and_then(|file| note.present_place(file, files));
+        .and_then(|file| record.present_place(file, files));
     // Settings that a start renders cannot be read before it. The rollback checks the node once it runs.
     let mut is_rendered = settings
         .values("EnvironmentFile")
@@ -53,7 +53,7 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
         }
         is_rendered = true;
     }
-    let is_unmounted = note.keeps_unit() && !durable::has_node_data(&note.data_dir);
+    let is_unmounted = record.keeps_unit() && !durable::has_node_data(&record.data_dir);
     if is_rendered || is_unmounted {
         return Ok(legacy.listen);
     }
@@ -77,31 +77,31 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     }
     let translation =
         Translation::of(&command).map_err(|error| Refusal::settings(&legacy.unit, &error))?;
-    if !durable::is_same_dir(&translation.data_dir, &note.data_dir) {
+    if !durable::is_same_dir(&translation.data_dir, &record.data_dir) {
         return Err(Refusal::DataMoved {
             former: translation.data_dir,
-            present: note.data_dir.clone(),
+            present: record.data_dir.clone(),
         });
     }
     Ok(translation.listen)
 }
 
 /// The legacy unit's files, where they are now.
-fn unit_files(note: &UpgradeNote, unit: &UnitFacts, files: &FileListing) -> Vec<PathBuf> {
-    if !note.shares_unit_name() || note.keeps_unit() {
+fn unit_files(record: &UpgradeRecord, unit: &UnitFacts, files: &FileListing) -> Vec<PathBuf> {
+    if !record.shares_unit_name() || record.keeps_unit() {
         return unit
             .files()
             .filter(|file| !drop_ins::is_generated(file))
             .cloned()
             .collect();
     }
-    let legacy = &note.legacy;
-    let noted = legacy.unit_file.iter().chain(&legacy.drop_ins);
-    let own = noted.filter(|file| !drop_ins::is_generated(file));
+    let legacy = &record.legacy;
+    let recorded = legacy.unit_file.iter().chain(&legacy.drop_ins);
+    let own = recorded.filter(|file| !drop_ins::is_generated(file));
     // An upgrade may have given the unit a copy of its template.
     let place = |file: &PathBuf| {
-        let copy = note.present_place(&for_instance(file, &legacy.unit), files);
-        copy.or_else(|| note.present_place(file, files))
+        let copy = record.present_place(&for_instance(file, &legacy.unit), files);
+        copy.or_else(|| record.present_place(file, files))
     };
     own.filter_map(place).collect()
 }

@@ -23,13 +23,13 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::remote::parse_template;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::lock;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::plan::{FactSheet, Plan};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::full_unit_name;
 use crate::ctl::host::steps::{DataStep, Step};
 use crate::ctl::host::summary;
 use crate::ctl::host::systemd::systemctl;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
 use crate::migration::planner::standalone;
 
@@ -74,9 +74,9 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
     let _lock = lock::share_host(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let host = HostFacts::read(unit.as_ref())?;
-    host.require_readable_notes()?;
-    let is_meant = |it: &&UpgradeNote| unit.as_ref().is_none_or(|unit| it.concerns(unit));
-    let mut candidates: Vec<_> = host.notes.iter().filter(is_meant).collect();
+    host.require_readable_records()?;
+    let is_meant = |it: &&UpgradeRecord| unit.as_ref().is_none_or(|unit| it.concerns(unit));
+    let mut candidates: Vec<_> = host.records.iter().filter(is_meant).collect();
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
@@ -104,20 +104,20 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
             remote::report_legacy_node(&mut plan, has_leader);
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
-        [note] => {
-            let _lock = lock::take_node(&note.legacy.unit, &options.consent)?;
+        [record] => {
+            let _lock = lock::take_node(&record.legacy.unit, &options.consent)?;
             if let Some(part) = options.part {
-                let plan = remote::plan_of_part(part, note, &host)?;
+                let plan = remote::plan_of_part(part, record, &host)?;
                 return plan.carry_out(&options.consent, json, FactSheet::default);
             }
-            let facts = RollbackFacts::read(note, &host)?;
+            let facts = RollbackFacts::read(record, &host)?;
             let mut plan = plan::plan(&facts, &host, Some(undo))?;
             let needs_others =
                 |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
             if plan.steps.iter().any(needs_others) {
                 plan.warnings.push(NEEDS_OTHERS.to_owned());
             }
-            plan.carry_out(&options.consent, json, || summary(&facts.note, &host))
+            plan.carry_out(&options.consent, json, || summary(&facts.record, &host))
         }
         _ => {
             let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();
@@ -135,42 +135,42 @@ pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError>
     // systemd finds the saved copy of a transient unit only at a reload.
     systemctl(&["daemon-reload"])?;
     let host = HostFacts::read(Some(unit))?;
-    let Some(note) = host.note(unit) else {
+    let Some(record) = host.record(unit) else {
         return Ok(Vec::new());
     };
-    Ok(plan::plan(&RollbackFacts::read(note, &host)?, &host, None)?.steps)
+    Ok(plan::plan(&RollbackFacts::read(record, &host)?, &host, None)?.steps)
 }
 
-/// Why the legacy node of `note` could not be brought back after its upgrade, if it could not. If
+/// Why the legacy node of `record` could not be brought back after its upgrade, if it could not. If
 /// `will_keep_program`, the upgrade copies its program from its process.
 pub(super) fn problem(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     host: &HostFacts,
     will_keep_program: bool,
 ) -> Option<String> {
-    let mut facts = RollbackFacts::read_files(note, host);
+    let mut facts = RollbackFacts::read_files(record, host);
     let refusal = facts.read_legacy_unit(host, will_keep_program).err()?;
     Some(refusal.to_string())
 }
 
-fn summary(note: &UpgradeNote, host: &HostFacts) -> FactSheet {
-    let unit = &note.legacy.unit;
-    let listen = note.legacy.listen;
+fn summary(record: &UpgradeRecord, host: &HostFacts) -> FactSheet {
+    let unit = &record.legacy.unit;
+    let listen = record.legacy.listen;
     let mut sheet = FactSheet::new(format!("Done. The legacy node {unit} serves on {listen}."));
-    if note.listed_members() > 1 && leader::stays_missing_for(note) {
+    if record.listed_members() > 1 && leader::stays_missing_for(record) {
         sheet = leader::without_leader(&format!("The legacy node {unit} runs on {listen}"));
     }
     if host.running_legacy_node(unit).is_none() {
-        summary::add_result(&mut sheet, &DataDir::new(&note.data_dir));
+        summary::add_result(&mut sheet, &DataDir::new(&record.data_dir));
     }
     let mut upgrade = host.command_for("upgrade", unit);
-    if note.keeps_unit() {
+    if record.keeps_unit() {
         upgrade += " --keep-unit";
     }
     sheet.add(
         "forward",
         &upgrade,
-        json!({"unit": unit, "listen": note.legacy.listen, "upgrade": upgrade}),
+        json!({"unit": unit, "listen": record.legacy.listen, "upgrade": upgrade}),
     );
     sheet
 }

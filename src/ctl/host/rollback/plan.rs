@@ -2,7 +2,7 @@
 //! changes nothing.
 //!
 //! A legacy node that has stopped never starts on its old redb files: it gets new ones, in SQLite. Both
-//! units are guarded until these are in place and a drop-in chooses that backend. The note goes last, so
+//! units are guarded until these are in place and a drop-in chooses that backend. The record goes last, so
 //! either command can carry on from any step.
 
 use std::path::Path;
@@ -15,11 +15,11 @@ use crate::config::cluster_file::ClusterFile;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::{SHARED_NAMES, kept_name};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::plan::{FactSheet, Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::{drop_ins, figures};
 use crate::format::Kind;
 use crate::fs::names::{DataDir, parent, with_suffix};
@@ -30,30 +30,30 @@ pub(super) fn plan(
     host: &HostFacts,
     undo: Option<PlanUndo>,
 ) -> Result<Plan, Refusal> {
-    let note = &facts.note;
-    let mut plan = describe(note, host);
+    let record = &facts.record;
+    let mut plan = describe(record, host);
     if matches!(facts.data, DataState::InUseByLegacyNode) {
         let remark = ": the legacy node runs, and is not restarted";
         figures::add_downtime(&mut plan.found, 0, remark);
         put_files_back(&mut plan, facts);
-        plan.add(FileStep::remove_guard(&note.legacy.unit));
+        plan.add(FileStep::remove_guard(&record.legacy.unit));
     } else {
         plan.add(FileStep::save(
-            note,
+            record,
             false,
             "Note that the rollback has begun",
         ));
         put_programs_back(&mut plan, facts);
-        stop_both(&mut plan, note, &facts.files);
+        stop_both(&mut plan, record, &facts.files);
         // Once a member has told the others how far it has come, they may convert their data. It must
         // then confirm no further write.
-        if note.is_complete {
+        if record.is_complete {
             undo_steps_so_far(&mut plan, facts, undo);
         }
-        if note.keeps_unit() {
-            plan.add_all(Step::start_without_node(&note.legacy.unit));
+        if record.keeps_unit() {
+            plan.add_all(Step::start_without_node(&record.legacy.unit));
             convert_data(&mut plan, facts)?;
-            plan.add(UnitStep::Stop(note.new_unit()));
+            plan.add(UnitStep::Stop(record.new_unit()));
         } else {
             convert_data(&mut plan, facts)?;
         }
@@ -66,11 +66,11 @@ pub(super) fn plan(
                 .map(FileStep::ChooseSqlite),
         );
         start_legacy_node(&mut plan, facts);
-        if note.listed_members() == 1 {
+        if record.listed_members() == 1 {
             undo_steps_so_far(&mut plan, facts, undo);
         }
     }
-    let from = note.file();
+    let from = record.file();
     let to = facts.files.unused_name(with_suffix(&from, ".rolled-back"));
     plan.add(FileStep::Rename { from, to });
     Ok(plan)
@@ -81,52 +81,52 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts, undo: Option<PlanUn
     let Some(undo) = undo else {
         return;
     };
-    if facts.note.is_complete && !facts.is_service_up {
+    if facts.record.is_complete && !facts.is_service_up {
         return;
     }
     let outcome = format!(
         "{} comes back, and no write is lost",
-        successor(&facts.note)
+        successor(&facts.record)
     );
-    let unit = facts.note.legacy.unit.clone();
+    let unit = facts.record.legacy.unit.clone();
     let undo = Undo::Opposite(Box::new(move || undo(&unit)));
     plan.undo_steps_so_far(undo, outcome);
 }
 
-fn successor(note: &UpgradeNote) -> String {
-    if note.keeps_unit() {
+fn successor(record: &UpgradeRecord) -> String {
+    if record.keeps_unit() {
         return "this release".to_owned();
     }
-    format!("the packaged {}", note.new_unit())
+    format!("the packaged {}", record.new_unit())
 }
 
 /// A plan without steps.
-fn describe(note: &UpgradeNote, host: &HostFacts) -> Plan {
-    let legacy = &note.legacy;
-    let service = note.new_unit();
+fn describe(record: &UpgradeRecord, host: &HostFacts) -> Plan {
+    let legacy = &record.legacy;
+    let service = record.new_unit();
     let mut found = FactSheet::new(format!(
         "Found the upgrade of {} to {}.",
         legacy.unit,
-        successor(note)
+        successor(record)
     ));
     let program = legacy.program.display().to_string();
     let text = format!("{program}, as the user {}", legacy.user_name());
     let fields = json!({"unit": legacy.unit, "service": service, "program": program, "user": legacy.user_name()});
     found.add("program", &text, fields);
-    let text = format!("id {}, will listen on {}", note.node_id, legacy.listen);
-    let fields = json!({"node_id": note.node_id, "listen": legacy.listen});
+    let text = format!("id {}, will listen on {}", record.node_id, legacy.listen);
+    let fields = json!({"node_id": record.node_id, "listen": legacy.listen});
     found.add("node", &text, fields);
     Plan {
         found,
-        after_failure: host.advice_after_failure("rollback", note),
-        units: note.units(),
+        after_failure: host.advice_after_failure("rollback", record),
+        units: record.units(),
         ..Plan::default()
     }
 }
 
 fn put_programs_back(plan: &mut Plan, facts: &RollbackFacts) {
     let mut places = facts.hiding_places.clone();
-    places.extend(SHARED_NAMES.map(|name| facts.note.legacy.program.with_file_name(name)));
+    places.extend(SHARED_NAMES.map(|name| facts.record.legacy.program.with_file_name(name)));
     places.sort();
     places.dedup();
     for to in places {
@@ -137,11 +137,11 @@ fn put_programs_back(plan: &mut Plan, facts: &RollbackFacts) {
     }
 }
 
-fn stop_both(plan: &mut Plan, note: &UpgradeNote, files: &FileListing) {
-    let legacy = &note.legacy.unit;
-    let service = note.new_unit();
+fn stop_both(plan: &mut Plan, record: &UpgradeRecord, files: &FileListing) {
+    let legacy = &record.legacy.unit;
+    let service = record.new_unit();
     plan.add(FileStep::guard(&service));
-    if !note.shares_unit_name() && !files.has(&drop_ins::guard_file(legacy)) {
+    if !record.shares_unit_name() && !files.has(&drop_ins::guard_file(legacy)) {
         plan.add(FileStep::guard(legacy));
         plan.add(UnitStep::Stop(legacy.clone()));
     }
@@ -154,12 +154,12 @@ fn stop_both(plan: &mut Plan, note: &UpgradeNote, files: &FileListing) {
 
 /// Adds the steps that leave the data in files for the legacy node, and what they cost.
 fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
-    let note = &facts.note;
-    let dir = DataDir::new(&note.data_dir);
-    let cluster = note.cluster_file().filter(|file| file.members.len() > 1);
+    let record = &facts.record;
+    let dir = DataDir::new(&record.data_dir);
+    let cluster = record.cluster_file().filter(|file| file.members.len() > 1);
     match &facts.data {
-        DataState::Empty if cluster.is_none() && !note.keeps_unit() => {
-            return Err(Refusal::NoData(note.data_dir.clone()));
+        DataState::Empty if cluster.is_none() && !record.keeps_unit() => {
+            return Err(Refusal::NoData(record.data_dir.clone()));
         }
         DataState::ToConvert {
             is_live_migration: true,
@@ -169,40 +169,40 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
             figures: Some(figures),
             ..
         } => {
-            require_legacy_members(note, cluster.as_ref(), figures)?;
+            require_legacy_members(record, cluster.as_ref(), figures)?;
             describe_data(plan, figures, cluster.is_some())?;
         }
         _ => {}
     }
     if !matches!(facts.data, DataState::FitsLegacyNode) {
         match cluster {
-            Some(_) if note.has_shared_files() => {}
+            Some(_) if record.has_shared_files() => {}
             Some(file) => plan.add(DataStep::ExchangeLegacyFiles {
-                note: Box::new(note.clone()),
+                record: Box::new(record.clone()),
                 file: Box::new(file),
                 patience: facts.patience,
             }),
             None if matches!(facts.data, DataState::Swapping) => {}
             None => plan.add(DataStep::ConvertForLegacy {
                 dir: dir.clone(),
-                node_id: note.node_id,
+                node_id: record.node_id,
             }),
         }
         plan.add(DataStep::Swap(dir));
     }
-    plan.add(DataStep::give_to_legacy_user(note));
+    plan.add(DataStep::give_to_legacy_user(record));
     Ok(())
 }
 
 /// Each member needs a legacy node to go back to.
 fn require_legacy_members(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     cluster: Option<&ClusterFile>,
     data: &DataFigures,
 ) -> Result<(), Refusal> {
     let members = &data.summary.membership;
     match cluster {
-        Some(file) if note.is_complete => {
+        Some(file) if record.is_complete => {
             let mut ids: Vec<_> = legacy_files::legacy_ids(members, file)
                 .into_values()
                 .collect();
@@ -239,18 +239,18 @@ fn describe_data(plan: &mut Plan, data: &DataFigures, is_member: bool) -> Result
 
 /// Sets the service's own files aside, and gives the displaced ones their names again.
 fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
-    let RollbackFacts { note, files, .. } = facts;
-    if note.keeps_unit() {
+    let RollbackFacts { record, files, .. } = facts;
+    if record.keeps_unit() {
         return;
     }
-    let service = note.new_unit();
+    let service = record.new_unit();
     let path = drop_ins::data_access_file(&service);
     if files.has(&path) {
         let purpose = "End the packaged service's access to the data".to_owned();
         plan.add(FileStep::Remove { path, purpose });
     }
-    let mut own_files = vec![note.service.config_file()];
-    if note.shares_unit_name() {
+    let mut own_files = vec![record.service.config_file()];
+    if record.shares_unit_name() {
         // The operator may have copied the packaged unit, or put the legacy one back.
         own_files.push(Path::new(LOCAL_UNITS).join(&service));
         for file in files.in_dir(&drop_ins::dir_of(&service)) {
@@ -259,28 +259,28 @@ fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
             }
         }
     }
-    own_files.retain(|file| note.is_of_service(file, files));
+    own_files.retain(|file| record.is_of_service(file, files));
     for from in own_files {
-        let to = with_suffix(&from, &note.service_suffix());
+        let to = with_suffix(&from, &record.service_suffix());
         plan.add(FileStep::Rename { from, to });
     }
-    for file in note.displaced.iter().filter(|file| file.is_aside(files)) {
+    for file in record.displaced.iter().filter(|file| file.is_aside(files)) {
         plan.add(FileStep::Rename {
             from: file.aside.clone(),
             to: file.path.clone(),
         });
     }
-    if let Some(owner) = note.legacy.config_dir_owner {
-        let path = parent(&note.service.config_file()).to_owned();
+    if let Some(owner) = record.legacy.config_dir_owner {
+        let path = parent(&record.service.config_file()).to_owned();
         plan.add(FileStep::GiveDirectory { path, owner });
     }
 }
 
 fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
-    let note = &facts.note;
-    let legacy = &note.legacy;
+    let record = &facts.record;
+    let legacy = &record.legacy;
     let unit = &legacy.unit;
-    let dir = DataDir::new(&note.data_dir);
+    let dir = DataDir::new(&record.data_dir);
     let mut variables = drop_ins::variable_line(BACKEND_VARIABLE, "sqlite");
     for (name, path) in [
         ("ASPEN_SQLITE_SM_PATH", dir.sqlite()),
@@ -298,11 +298,11 @@ fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
         drop_ins::on_sqlite(unit, &lines_beside_package(facts)),
         &format!("Have {unit} read that file"),
     ));
-    if !note.shares_unit_name() {
-        plan.add(FileStep::remove_guard(&note.new_unit()));
+    if !record.shares_unit_name() {
+        plan.add(FileStep::remove_guard(&record.new_unit()));
     }
     plan.add(FileStep::remove_guard(unit));
-    if !note.keeps_unit() && (legacy.was_enabled || !legacy.wanted_by.is_empty()) {
+    if !record.keeps_unit() && (legacy.was_enabled || !legacy.wanted_by.is_empty()) {
         plan.add(UnitStep::Enable {
             unit: unit.clone(),
             wanted_by: legacy.wanted_by.clone(),
@@ -314,13 +314,13 @@ fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
         dir,
         listen: legacy.listen,
     });
-    plan.add_all(UnitStep::start_again(&note.stopped_units));
+    plan.add_all(UnitStep::start_again(&record.stopped_units));
 }
 
 /// What a legacy unit needs because the package stays installed.
 fn lines_beside_package(facts: &RollbackFacts) -> Vec<String> {
-    let note = &facts.note;
-    let legacy = &note.legacy;
+    let record = &facts.record;
+    let legacy = &record.legacy;
     let packaged = PackagedService::default();
     let mut lines = Vec::new();
     if facts.is_program_overwritten {
@@ -335,13 +335,13 @@ fn lines_beside_package(facts: &RollbackFacts) -> Vec<String> {
         return lines;
     }
     let has_packaged_config = legacy.config_file == Some(packaged.config_file());
-    if note.data_dir.starts_with(packaged.state_dir()) || has_packaged_config {
+    if record.data_dir.starts_with(packaged.state_dir()) || has_packaged_config {
         lines.push(
             "# The package has given /var/lib/aspen and /etc/aspen to this group.".to_owned(),
         );
         lines.push(format!("SupplementaryGroups={SERVICE_USER}"));
     }
-    if note.data_dir == packaged.state_dir() {
+    if record.data_dir == packaged.state_dir() {
         lines.push("# Each boot gives this directory to the package's user.".to_owned());
         lines.push("StateDirectory=aspen".to_owned());
     }

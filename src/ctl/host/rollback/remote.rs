@@ -18,7 +18,6 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::file;
 use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::plan::{FactSheet, Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::reports::{
@@ -26,6 +25,7 @@ use crate::ctl::host::reports::{
 };
 use crate::ctl::host::service::PackagedService;
 use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
 
 /// All members begin together, so one that is silent for longer than a stop takes has failed. The cluster
@@ -83,13 +83,13 @@ pub(super) fn run_on_all(
 ) -> Result<bool, CtlError> {
     let file = match file {
         Some(path) => file::read(path)?,
-        // The note has the legacy members. It is gone once this member is back.
-        None => match UpgradeNote::read_all()
+        // The record has the legacy members. It is gone once this member is back.
+        None => match UpgradeRecord::read_all()
             .0
             .iter()
-            .find_map(UpgradeNote::cluster_file)
+            .find_map(UpgradeRecord::cluster_file)
         {
-            Some(noted) => noted,
+            Some(recorded) => recorded,
             None if !nix::unistd::geteuid().is_root() => {
                 let reason =
                     "only root can read this member's cluster file; name a copy with --cluster";
@@ -228,12 +228,12 @@ fn undo(remotes: &RemoteHosts) -> Result<Vec<Step>, CtlError> {
 /// No part has an undo: the command with `--remote` decides for all members.
 pub(super) fn plan_of_part(
     part: RollbackPart,
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     host: &HostFacts,
 ) -> Result<Plan, CtlError> {
-    let mut note = note.clone();
-    let state = state_of(&note, host);
-    if let Some(member) = &mut note.member {
+    let mut record = record.clone();
+    let state = state_of(&record, host);
+    if let Some(member) = &mut record.member {
         match part {
             RollbackPart::Finish => member.has_shared_files = true,
             RollbackPart::Discard => {
@@ -249,19 +249,19 @@ pub(super) fn plan_of_part(
     if part == RollbackPart::Discard {
         let mut plan = Plan::default();
         plan.add(FileStep::save(
-            &note,
+            &record,
             false,
             "Note that this member needs the files",
         ));
-        plan.add(DataStep::DiscardLegacyFiles(DataDir::new(&note.data_dir)));
+        plan.add(DataStep::DiscardLegacyFiles(DataDir::new(&record.data_dir)));
         return Ok(plan);
     }
-    let mut facts = RollbackFacts::read(&note, host)?;
+    let mut facts = RollbackFacts::read(&record, host)?;
     facts.patience = PATIENCE;
     // Its own files would suit its legacy node, but the others may have gone on without it.
     if part == RollbackPart::Prepare
         && matches!(facts.data, DataState::FitsLegacyNode)
-        && note.listed_members() > 1
+        && record.listed_members() > 1
     {
         facts.data = DataState::ToConvert {
             is_live_migration: false,
@@ -284,15 +284,15 @@ pub(super) fn plan_of_part(
     Ok(plan)
 }
 
-fn state_of(note: &UpgradeNote, host: &HostFacts) -> MemberState {
-    let dir = DataDir::new(&note.data_dir);
-    if host.running_legacy_node(&note.legacy.unit).is_some() {
+fn state_of(record: &UpgradeRecord, host: &HostFacts) -> MemberState {
+    let dir = DataDir::new(&record.data_dir);
+    if host.running_legacy_node(&record.legacy.unit).is_some() {
         MemberState::Runs
     } else if legacy_files::has_begun_to_swap(&dir) {
         MemberState::Swapped
     } else if legacy_files::is_swapping(&dir) {
         MemberState::HasFiles
-    } else if note.has_shared_files() {
+    } else if record.has_shared_files() {
         MemberState::Swapped
     } else {
         MemberState::NeedsFiles

@@ -3,11 +3,11 @@
 
 use super::facts::{DataFigures, DataState, RollbackFacts};
 use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::note::KeptUnit;
 use crate::ctl::host::plan::Plan;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::host::step_names::{assert_order, assert_steps, assert_undone_up_to};
+use crate::ctl::host::upgrade_record::KeptUnit;
 use crate::format::Kind;
 use crate::migration::legacy::limits::DataShape;
 
@@ -41,22 +41,22 @@ fn to_convert(members: &[u64], free: u64) -> DataState {
     }
 }
 
-fn upgraded(note: &str) -> RollbackFacts {
-    let note = samples::note(note);
+fn upgraded(record: &str) -> RollbackFacts {
+    let record = samples::record(record);
     RollbackFacts {
-        files: samples::files(&note, &UPGRADED),
+        files: samples::files(&record, &UPGRADED),
         hiding_places: vec![LEGACY_PROGRAM.into()],
         is_program_overwritten: false,
         is_service_up: true,
         patience: std::time::Duration::ZERO,
         files_that_choose_redb: Vec::new(),
-        data: to_convert(&[1, 2, 3][..note.listed_members()], 100),
-        note,
+        data: to_convert(&[1, 2, 3][..record.listed_members()], 100),
+        record,
     }
 }
 
-fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
-    let mut facts = upgraded(note);
+fn plan(record: &str, change: Change) -> Result<Plan, Refusal> {
+    let mut facts = upgraded(record);
     change(&mut facts);
     facts.require_legacy_files()?;
     facts.require_legacy_program()?;
@@ -66,7 +66,7 @@ fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
 fn without(facts: &mut RollbackFacts, part: &str) {
     let mut paths = UPGRADED.to_vec();
     paths.retain(|path| !path.contains(part));
-    facts.files = samples::files(&facts.note, &paths);
+    facts.files = samples::files(&facts.record, &paths);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
 #[test]
 fn the_data_of_a_kept_unit_is_converted_while_that_unit_runs_without_a_node() {
     let unmounted = plan("kv-upgraded", |facts| {
-        facts.note.kept_unit = Some(KeptUnit::default());
+        facts.record.kept_unit = Some(KeptUnit::default());
         facts.data = DataState::Empty;
     });
     assert_order(
@@ -178,8 +178,8 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
             &["ExchangeLegacyFiles"],
         ),
     ];
-    for (note, change, present, absent) in cases {
-        assert_order(&plan(note, change).unwrap(), present, absent);
+    for (record, change, present, absent) in cases {
+        assert_order(&plan(record, change).unwrap(), present, absent);
     }
 }
 
@@ -203,7 +203,7 @@ fn a_rollback_that_could_not_end_is_refused() {
         ),
         (
             "kv-upgraded",
-            |facts| facts.note.legacy.unit_file = None,
+            |facts| facts.record.legacy.unit_file = None,
             "has overwritten",
         ),
         (
@@ -227,8 +227,8 @@ fn a_rollback_that_could_not_end_is_refused() {
             "members [1, 2] now",
         ),
     ];
-    for (note, change, part) in cases {
-        let refusal = plan(note, change).err().unwrap().to_string();
+    for (record, change, part) in cases {
+        let refusal = plan(record, change).err().unwrap().to_string();
         assert!(refusal.contains(part), "{part}: {refusal}");
     }
 }
@@ -241,7 +241,7 @@ fn a_failure_is_undone_unless_other_members_may_rely_on_this_one() {
         ("cluster-upgraded-1", |_| {}, Some("Stop")),
         ("cluster-rollback-interrupted-1", |_| {}, None),
     ];
-    for (note, change, last) in cases {
-        assert_undone_up_to(&plan(note, change).unwrap(), last);
+    for (record, change, last) in cases {
+        assert_undone_up_to(&plan(record, change).unwrap(), last);
     }
 }

@@ -9,7 +9,7 @@ use super::{exchange, files, legacy_files};
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::commands::restore;
 use crate::ctl::error::CtlError;
-use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::{service, time_stamp};
 use crate::ctl::progress::Steps;
 use crate::fs::durable;
@@ -33,7 +33,7 @@ pub(in crate::ctl::host) enum DataStep {
     ConvertForLegacy { dir: DataDir, node_id: u64 },
     /// Like `ConvertForLegacy`, together with the same command on the other members.
     ExchangeLegacyFiles {
-        note: Box<UpgradeNote>,
+        record: Box<UpgradeRecord>,
         file: Box<ClusterFile>,
         /// How long another member may be silent.
         patience: Duration,
@@ -66,12 +66,12 @@ pub(in crate::ctl::host) enum DataStep {
 }
 
 impl DataStep {
-    pub(crate) fn give_to_legacy_user(note: &UpgradeNote) -> Self {
+    pub(crate) fn give_to_legacy_user(record: &UpgradeRecord) -> Self {
         Self::Give {
-            dir: DataDir::new(&note.data_dir),
-            user: note.legacy.user_name().to_owned(),
-            dir_owner: note.legacy.dir_owner,
-            file_owner: note.legacy.file_owner,
+            dir: DataDir::new(&record.data_dir),
+            user: record.legacy.user_name().to_owned(),
+            dir_owner: record.legacy.dir_owner,
+            file_owner: record.legacy.file_owner,
         }
     }
 
@@ -121,10 +121,10 @@ impl DataStep {
                 legacy_files::convert_for_legacy(dir, *node_id)
             }
             Self::ExchangeLegacyFiles {
-                note,
+                record,
                 file,
                 patience,
-            } => exchange::run(note, file, *patience),
+            } => exchange::run(record, file, *patience),
             Self::Create(dir) => create(dir),
             Self::Swap(dir) => legacy_files::swap(dir),
             Self::DiscardLegacyFiles(dir) => legacy_files::discard(dir),

@@ -5,7 +5,7 @@
 //! its data, and the others fetch the result.
 //!
 //! A legacy node changes its files. So the source stays until every member has reported that it has
-//! them. Its note lists the members that have not, for a later run.
+//! them. Its record lists the members that have not, for a later run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read as _, Write};
@@ -26,7 +26,7 @@ use crate::config::settings::Protection;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{self, Credential};
 use crate::ctl::host::cluster::listen_address;
-use crate::ctl::host::note::{MemberNote, UpgradeNote};
+use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
 use crate::ctl::host::wait::NOTICE_DELAY;
 use crate::ctl::output;
 use crate::fs::names::DataDir;
@@ -77,19 +77,19 @@ struct Exchange<'a> {
     progress: StoppedMember,
     is_source: AtomicBool,
     /// As it is on the disk.
-    note: Mutex<UpgradeNote>,
+    record: Mutex<UpgradeRecord>,
 }
 
 /// Ends when this member has the files, and no other member needs it. Fails once a member that it waits for
 /// has been silent for `patience`.
 pub(super) fn run(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     file: &ClusterFile,
     patience: Duration,
 ) -> Result<(), CtlError> {
-    let id = note.node_id;
-    // The secret in the note may have been revoked.
-    let stored = |key| credentials::stored(&note.service, key);
+    let id = record.node_id;
+    // The secret in the record may have been revoked.
+    let stored = |key| credentials::stored(&record.service, key);
     let protection = Protection::Secret {
         own: stored(Credential::Secret.key()).unwrap_or_else(|| file.secret.clone()),
         second: stored(Credential::Secret.second_key()),
@@ -98,12 +98,12 @@ pub(super) fn run(
     let exchange = Exchange {
         patience,
         id,
-        dir: DataDir::new(&note.data_dir),
+        dir: DataDir::new(&record.data_dir),
         file,
         tls,
-        progress: StoppedMember::read(note),
-        is_source: AtomicBool::new(!note.awaited_members().is_empty()),
-        note: Mutex::new(note.clone()),
+        progress: StoppedMember::read(record),
+        is_source: AtomicBool::new(!record.awaited_members().is_empty()),
+        record: Mutex::new(record.clone()),
     };
     let peer = &file.members[&id].peer;
     let failed = |error| CtlError::file("listen on", Path::new(peer))(error);
@@ -116,7 +116,7 @@ pub(super) fn run(
         threads::start_in(scope, "exchange", accept).map_err(|error| failed(error.into()))?;
         exchange.take_part()
     })?;
-    exchange.change_note(|note| note.has_shared_files = true)
+    exchange.change_record(|record| record.has_shared_files = true)
 }
 
 impl Exchange<'_> {
@@ -125,8 +125,8 @@ impl Exchange<'_> {
         ids.filter(|id| *id != self.id).collect()
     }
 
-    fn change_note(&self, change: impl FnOnce(&mut MemberNote)) -> Result<(), CtlError> {
-        let mut saved = self.note.lock();
+    fn change_record(&self, change: impl FnOnce(&mut MemberRecord)) -> Result<(), CtlError> {
+        let mut saved = self.record.lock();
         let mut changed = saved.clone();
         if let Some(member) = &mut changed.member {
             change(member);
@@ -199,10 +199,10 @@ impl Exchange<'_> {
     fn take_files_of(&self, source: u64) -> Result<Attempt, CtlError> {
         let is_source = source == self.id;
         if self.is_source.load(Ordering::SeqCst) != is_source {
-            self.change_note(|note| {
-                note.awaited.clear();
+            self.change_record(|record| {
+                record.awaited.clear();
                 if is_source {
-                    note.awaited = self.others();
+                    record.awaited = self.others();
                 }
             })?;
             self.is_source.store(is_source, Ordering::SeqCst);
@@ -221,7 +221,7 @@ impl Exchange<'_> {
     }
 
     fn await_reports(&self) -> Attempt {
-        let awaited = self.note.lock().awaited_members();
+        let awaited = self.record.lock().awaited_members();
         if awaited.is_empty() {
             return Attempt::Done;
         }
@@ -287,8 +287,8 @@ impl Exchange<'_> {
         if let ExchangeRequest::Report { has_files: id } = request
             && reply.is_source
         {
-            let noted = self.change_note(|note| note.awaited.retain(|it| *it != id));
-            noted.map_err(io::Error::other)?;
+            let recorded = self.change_record(|record| record.awaited.retain(|it| *it != id));
+            recorded.map_err(io::Error::other)?;
         }
         write_message(stream, &reply)?;
         if request == ExchangeRequest::Files && reply.has_files {

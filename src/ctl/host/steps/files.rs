@@ -9,8 +9,8 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::backend_choice::with_sqlite;
 use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::host::drop_ins;
-use crate::ctl::host::note::{DisplacedFile, UpgradeNote};
 use crate::ctl::host::read_text;
+use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::with_suffix;
@@ -82,15 +82,15 @@ impl FileStep {
         }
     }
 
-    /// Saves `note`, with this value of `is_complete`.
-    pub(crate) fn save(note: &UpgradeNote, is_complete: bool, purpose: &str) -> Self {
-        let changed = UpgradeNote {
+    /// Saves `record`, with this value of `is_complete`.
+    pub(crate) fn save(record: &UpgradeRecord, is_complete: bool, purpose: &str) -> Self {
+        let changed = UpgradeRecord {
             is_complete,
-            ..note.clone()
+            ..record.clone()
         };
         // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
         let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
-        Self::write_private(note.file(), text, purpose)
+        Self::write_private(record.file(), text, purpose)
     }
 
     pub(crate) fn guard(unit: &str) -> Self {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{aside, files, legacy_files};
 use crate::ctl::error::CtlError;
-use crate::ctl::host::note::UpgradeNote;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::planner::stored_log::StoredLog;
@@ -27,9 +27,9 @@ pub(super) struct StoppedMember {
 }
 
 impl StoppedMember {
-    pub(super) fn read(note: &UpgradeNote) -> Self {
-        let dir = DataDir::new(&note.data_dir);
-        let has_lost_writes = note.must_rejoin();
+    pub(super) fn read(record: &UpgradeRecord) -> Self {
+        let dir = DataDir::new(&record.data_dir);
+        let has_lost_writes = record.must_rejoin();
         if has_lost_writes && aside::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
             return Self {
                 is_closed: true,

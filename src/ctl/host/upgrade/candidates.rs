@@ -8,10 +8,10 @@ use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::drop_ins;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::plan::Plan;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::{durable, shell_quote};
 use crate::os::exit::Exit;
 
@@ -19,9 +19,9 @@ use crate::os::exit::Exit;
 pub(super) enum Upgradable<'a> {
     Legacy(&'a FoundNode),
     /// An upgrade or a rollback has begun.
-    Unfinished(&'a UpgradeNote),
+    Unfinished(&'a UpgradeRecord),
     /// An upgrade was complete, but the service has lost its configuration file, or the legacy unit is back.
-    Disturbed(&'a UpgradeNote),
+    Disturbed(&'a UpgradeRecord),
     OnRedb(&'a FoundNode),
 }
 
@@ -29,7 +29,7 @@ impl Upgradable<'_> {
     pub(super) fn unit(&self) -> &str {
         match self {
             Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
-            Self::Unfinished(note) | Self::Disturbed(note) => &note.legacy.unit,
+            Self::Unfinished(record) | Self::Disturbed(record) => &record.legacy.unit,
         }
     }
 
@@ -38,14 +38,14 @@ impl Upgradable<'_> {
             Self::Legacy(node) => legacy_node::translate(node)
                 .ok()
                 .map(|(translation, _)| legacy_node::node_id(node, &translation)),
-            Self::Unfinished(note) | Self::Disturbed(note) => Some(note.node_id),
+            Self::Unfinished(record) | Self::Disturbed(record) => Some(record.node_id),
             Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
         }
     }
 
     pub(super) fn is_named(&self, unit: &str) -> bool {
         match self {
-            Self::Unfinished(note) | Self::Disturbed(note) => note.concerns(unit),
+            Self::Unfinished(record) | Self::Disturbed(record) => record.concerns(unit),
             _ => self.unit() == unit,
         }
     }
@@ -54,8 +54,8 @@ impl Upgradable<'_> {
 pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
     let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
     let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
-    for note in &facts.notes {
-        let unit = &note.legacy.unit;
+    for record in &facts.records {
+        let unit = &record.legacy.unit;
         // With the service's drop-in, the unit is no longer the legacy one, whatever runs in it.
         let is_free = !durable::exists(&drop_ins::guard_file(unit))
             && !durable::exists(&drop_ins::data_access_file(unit))
@@ -65,14 +65,14 @@ pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
             && is_free
         {
             found.push(Upgradable::Legacy(node));
-        } else if !note.is_complete {
-            found.push(Upgradable::Unfinished(note));
-        } else if is_disturbed(note, facts) {
-            found.push(Upgradable::Disturbed(note));
+        } else if !record.is_complete {
+            found.push(Upgradable::Unfinished(record));
+        } else if is_disturbed(record, facts) {
+            found.push(Upgradable::Disturbed(record));
         } else {
             continue;
         }
-        taken_dirs.push(&note.data_dir);
+        taken_dirs.push(&record.data_dir);
     }
     let own = facts
         .nodes
@@ -87,9 +87,9 @@ pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
 
 /// "Nothing to do" must not hide that an upgraded node is down, or will be after its next start.
 pub(super) fn require_upgrades_work(facts: &HostFacts, unit: Option<&str>) -> Result<(), Refusal> {
-    let is_meant = |note: &&UpgradeNote| unit.is_none_or(|unit| note.concerns(unit));
-    for note in facts.notes.iter().filter(is_meant) {
-        let Some(node) = facts.node(&note.new_unit()) else {
+    let is_meant = |record: &&UpgradeRecord| unit.is_none_or(|unit| record.concerns(unit));
+    for record in facts.records.iter().filter(is_meant) {
+        let Some(node) = facts.node(&record.new_unit()) else {
             continue;
         };
         if node.unit.has_failed() {
@@ -105,7 +105,7 @@ pub(super) fn require_upgrades_work(facts: &HostFacts, unit: Option<&str>) -> Re
             });
         }
         // The files of a kept unit may exist only while it runs.
-        if !note.keeps_unit() {
+        if !record.keeps_unit() {
             require_usable_config(node)?;
         }
     }
@@ -128,11 +128,11 @@ pub(super) fn without_candidate(facts: &HostFacts, unit: Option<&str>) -> Result
         .find(|(name, _)| unit.is_none_or(|unit| unit == name))
         .cloned();
     let replaced = facts
-        .notes
+        .records
         .iter()
         .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
     let unit = replaced
-        .map(UpgradeNote::new_unit)
+        .map(UpgradeRecord::new_unit)
         .or(unit.map(str::to_owned));
     let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
     let upgraded = facts
@@ -190,12 +190,12 @@ pub(super) fn without_id(
     id: u64,
     other_id: Option<u64>,
 ) -> Result<Plan, CtlError> {
-    let done = facts.notes.iter().find(|note| note.node_id == id);
+    let done = facts.records.iter().find(|record| record.node_id == id);
     if let (None, Some(found)) = (done, other_id) {
         return Err(Refusal::OtherId { wanted: id, found }.into());
     }
-    let mut plan = without_candidate(facts, done.map(|note| note.legacy.unit.as_str()))?;
-    let port = done.map(|note| note.listen.port());
+    let mut plan = without_candidate(facts, done.map(|record| record.legacy.unit.as_str()))?;
+    let port = done.map(|record| record.listen.port());
     plan.found.add_fields(json!(MemberFacts {
         port,
         ..MemberFacts::default()

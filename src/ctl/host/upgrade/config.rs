@@ -11,11 +11,11 @@ use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::member_setup::{MemberSetup, require_no_override};
-use crate::ctl::host::note::{SERVICE_SUFFIX, UpgradeNote};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{PACKAGED_CONFIG, owner};
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::summary::modified;
+use crate::ctl::host::upgrade_record::{SERVICE_SUFFIX, UpgradeRecord};
 use crate::fs::durable;
 use crate::fs::names::{DataDir, with_suffix};
 use crate::http::ListenerAccess;
@@ -36,7 +36,7 @@ pub(super) struct ServiceConfig {
 /// A file that an earlier run has written stays, with the operator's corrections.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ConfigOrigin {
-    Note,
+    Record,
     InPlace,
     /// An unfinished rollback has given it this name.
     SetAside(PathBuf),
@@ -45,25 +45,25 @@ pub(super) enum ConfigOrigin {
 impl ServiceConfig {
     /// `launch` is how systemd would start the service.
     pub(super) fn read(
-        note: &UpgradeNote,
+        record: &UpgradeRecord,
         files: &FileListing,
         mut launch: Launch,
         stage: UpgradeStage,
         is_live: bool,
     ) -> Result<Self, CtlError> {
         let is_new = stage == UpgradeStage::New;
-        let file = note.service.config_file();
-        let aside = with_suffix(&file, &note.service_suffix());
-        let mut origin = ConfigOrigin::Note;
-        let mut former_text = note.config.clone();
-        if !is_new && note.is_of_service(&file, files) {
+        let file = record.service.config_file();
+        let aside = with_suffix(&file, &record.service_suffix());
+        let mut origin = ConfigOrigin::Record;
+        let mut former_text = record.config.clone();
+        if !is_new && record.is_of_service(&file, files) {
             origin = ConfigOrigin::InPlace;
             former_text = rewrite::text_of(&file);
         } else if !is_new && files.has(&aside) {
             former_text = rewrite::text_of(&aside);
             // A mistake in it must be reported under the name that it has now.
             let loaded = launch.load(Some((&aside, &former_text)));
-            loaded.map_err(|error| Refusal::settings(&note.service.unit(), &error))?;
+            loaded.map_err(|error| Refusal::settings(&record.service.unit(), &error))?;
             origin = ConfigOrigin::SetAside(aside);
         }
 
@@ -74,41 +74,47 @@ impl ServiceConfig {
             changes.push(NewSetting::text("migration.mode", "live"));
         }
         // A member that was replaced has a new id. The files of an unfinished rollback have its legacy one.
-        let dir = DataDir::new(&note.data_dir);
+        let dir = DataDir::new(&record.data_dir);
         let has_legacy_files =
             legacy_files::is_swapping(&dir) || legacy_files::suits_legacy_node(&dir);
-        if note.member.is_some() && origin != ConfigOrigin::Note && has_legacy_files {
-            changes.push(NewSetting::number("node.id", note.node_id));
+        if record.member.is_some() && origin != ConfigOrigin::Record && has_legacy_files {
+            changes.push(NewSetting::number("node.id", record.node_id));
         }
         // A member's secrets are installed before its configuration. The operator may have rotated them
-        // since, so the cluster file in the note counts only until that is written for the first time.
-        let is_first_config = origin == ConfigOrigin::Note && stage != UpgradeStage::Disturbed;
-        if let Some(cluster) = note.cluster_file()
+        // since, so the cluster file in the record counts only until that is written for the first time.
+        let is_first_config = origin == ConfigOrigin::Record && stage != UpgradeStage::Disturbed;
+        if let Some(cluster) = record.cluster_file()
             && is_first_config
         {
-            let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service, None)?;
+            let setup = MemberSetup::of(
+                &cluster,
+                record.node_id,
+                record.listen,
+                &record.service,
+                None,
+            )?;
             changes.extend_from_slice(&setup.settings);
             launch.variables.extend(setup.variables.clone());
-            if note.must_rejoin() {
+            if record.must_rejoin() {
                 changes.push(NewSetting::boolean("cluster.join", true));
             }
             warnings.extend(setup.warning.map(str::to_owned));
             member = Some(setup);
-        } else if note.member.is_none()
+        } else if record.member.is_none()
             && let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
             && conflicts
                 .iter()
                 .any(|conflict| conflict.key.as_deref() == Some("http.listen"))
         {
             changes.push(NewSetting::boolean("http.insecure", true));
-            warnings.push(open_port_warning(note));
+            warnings.push(open_port_warning(record));
         }
         let text = with_settings(&former_text, &changes)?;
         if text == former_text {
             changes.clear();
         }
         Ok(Self {
-            loaded: load_checked(note, &launch, &file, &text)?,
+            loaded: load_checked(record, &launch, &file, &text)?,
             origin,
             text,
             changes,
@@ -119,27 +125,27 @@ impl ServiceConfig {
 }
 
 fn load_checked(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     launch: &Launch,
     file: &Path,
     text: &str,
 ) -> Result<LoadedConfig, Refusal> {
-    let unit = note.service.unit();
+    let unit = record.service.unit();
     let refuse = |error| Refusal::settings(&unit, &error);
     let (loaded, conflicts) = launch.load(Some((file, text))).map_err(refuse)?;
     if !conflicts.is_empty() {
         return Err(refuse(ConfigError::Invalid(conflicts)));
     }
     let data_dir = &loaded.settings.node.data_dir;
-    if *data_dir != note.data_dir && !durable::is_same_dir(data_dir, &note.data_dir) {
+    if *data_dir != record.data_dir && !durable::is_same_dir(data_dir, &record.data_dir) {
         let reason = format!(
             "they lead to the data directory {}, but the data is in {}; systemctl cat {unit} shows what may choose that",
             data_dir.display(),
-            note.data_dir.display()
+            record.data_dir.display()
         );
         return Err(Refusal::Settings { unit, reason });
     }
-    if note.member.is_some() {
+    if record.member.is_some() {
         // Its certificate is still to be made.
         require_no_override(&loaded, &unit)?;
     } else if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
@@ -151,24 +157,24 @@ fn load_checked(
     Ok(loaded)
 }
 
-fn open_port_warning(note: &UpgradeNote) -> String {
+fn open_port_warning(record: &UpgradeRecord) -> String {
     format!(
         "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
          you accept that: http.insecure is set. To protect the API, first put a certificate and a \
          token into {}.",
-        note.listen,
-        note.service.config_file().display()
+        record.listen,
+        record.service.config_file().display()
     )
 }
 
 /// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
 /// and tokens. If it is the legacy node's own file, they go into the packaged one.
 pub(super) fn first_text(
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     translation: &Translation,
     warnings: &mut Vec<String>,
 ) -> Result<String, CtlError> {
-    let service = &note.service;
+    let service = &record.service;
     let file = service.config_file();
     let mut settings = Vec::new();
     let mut text = rewrite::text_of(&file);
@@ -196,9 +202,9 @@ pub(super) fn first_text(
         settings = vec![NewSetting::path("log.file", &log)];
     }
     settings.extend([
-        NewSetting::number("node.id", note.node_id),
-        NewSetting::path("node.data_dir", &note.data_dir),
-        NewSetting::text("http.listen", &note.listen.to_string()),
+        NewSetting::number("node.id", record.node_id),
+        NewSetting::path("node.data_dir", &record.data_dir),
+        NewSetting::text("http.listen", &record.listen.to_string()),
         NewSetting::text("cluster.storage_backend", "sqlite"),
     ]);
     settings.extend_from_slice(&translation.others);

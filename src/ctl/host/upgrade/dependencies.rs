@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::ctl::error::CtlError;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::systemd::relations::{Relations, with_all_earlier};
 use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings, unescaped};
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 
 /// Each setting of `[Unit]`, the properties that it stands for, and the units that any service has there.
 const ORDER_AND_NEEDS: [(&str, &str, &str); 11] = [
@@ -31,26 +31,26 @@ const PACKAGED_AFTER: [&str; 3] = ["basic.target", "network-online.target", "tim
 const PACKAGED_TARGET: &str = "multi-user.target";
 
 /// The settings for the service's drop-in.
-pub(super) fn read(note: &UpgradeNote) -> Result<Vec<Directive>, CtlError> {
-    let legacy = &note.legacy.unit;
+pub(super) fn read(record: &UpgradeRecord) -> Result<Vec<Directive>, CtlError> {
+    let legacy = &record.legacy.unit;
     let refuse = |reason: String| Err(Refusal::needs_own_unit(legacy, &reason).into());
     let relations = Relations::of_all(&[legacy.clone()].into())?
         .pop()
         .unwrap_or_default();
-    if !note.shares_unit_name()
+    if !record.shares_unit_name()
         && let Some(other) = relations.get("RequisiteOf UpheldBy TriggeredBy").first()
     {
         return refuse(format!("{other} depends on the name of that unit"));
     }
     let mut mounts = relations.get("After");
-    mounts.retain(|unit| is_mount_above(unit, &note.data_dir));
+    mounts.retain(|unit| is_mount_above(unit, &record.data_dir));
     for mount in Relations::of_all(&mounts)? {
         if mount.get("StopWhenUnneeded").contains("yes") || mount.get("BindsTo").contains(legacy) {
             return refuse("the data is mounted only while that unit runs".to_owned());
         }
     }
-    let settings = UnitSettings(translate(&relations, note));
-    if let Some(other) = unit_in_cycle(&settings, note)? {
+    let settings = UnitSettings(translate(&relations, record));
+    if let Some(other) = unit_in_cycle(&settings, record)? {
         return refuse(format!(
             "the service would have to start both before and after {other}"
         ));
@@ -63,11 +63,11 @@ fn is_mount_above(unit: &str, path: &Path) -> bool {
         .is_some_and(|name| path.starts_with(Path::new("/").join(unescaped(name))))
 }
 
-fn translate(relations: &Relations, note: &UpgradeNote) -> Vec<Directive> {
+fn translate(relations: &Relations, record: &UpgradeRecord) -> Vec<Directive> {
     let required_by = relations.get("RequiredBy");
     let mut wanted_by = relations.get("WantedBy");
     // systemd knows only the units that it has loaded.
-    wanted_by.extend(note.legacy.wanted_by.iter().cloned());
+    wanted_by.extend(record.legacy.wanted_by.iter().cloned());
     let wanted_by = &wanted_by - &required_by;
     let paths = relations.get("RequiresMountsFor");
     let mut settings = Vec::new();
@@ -97,7 +97,7 @@ fn translate(relations: &Relations, note: &UpgradeNote) -> Vec<Directive> {
         let mut units = relations.get(properties);
         units.retain(|unit| {
             !is_implied(unit)
-                && !note.concerns(unit)
+                && !record.concerns(unit)
                 && !usual.split(' ').any(|usual| usual == unit)
         });
         add("Unit", name, units);
@@ -111,7 +111,10 @@ fn translate(relations: &Relations, note: &UpgradeNote) -> Vec<Directive> {
 }
 
 /// systemd would break an ordering cycle at the next boot, by leaving out one of its units.
-fn unit_in_cycle(settings: &UnitSettings, note: &UpgradeNote) -> Result<Option<String>, CtlError> {
+fn unit_in_cycle(
+    settings: &UnitSettings,
+    record: &UpgradeRecord,
+) -> Result<Option<String>, CtlError> {
     if settings.0.is_empty() {
         return Ok(None);
     }
@@ -128,7 +131,7 @@ fn unit_in_cycle(settings: &UnitSettings, note: &UpgradeNote) -> Result<Option<S
     // A target comes after the units that it starts, unless they say the opposite.
     starters.retain(|unit| unit.ends_with(".target") && !earlier.contains(unit));
     let later = &units("Before") | &starters;
-    let earlier = with_all_earlier(earlier, &[&note.legacy.unit, &note.service.unit()])?;
+    let earlier = with_all_earlier(earlier, &[&record.legacy.unit, &record.service.unit()])?;
     Ok(earlier.intersection(&later).next().cloned())
 }
 
@@ -163,7 +166,7 @@ mod tests {
             ),
         ] {
             let relations = Relations::parse(&shown.replace(", ", "\n"));
-            let settings = translate(&relations, &samples::note("kv-upgraded"));
+            let settings = translate(&relations, &samples::record("kv-upgraded"));
             assert_eq!(
                 Vec::from_iter(settings.iter().map(ToString::to_string)).join(", "),
                 expected

@@ -17,12 +17,12 @@ use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs;
 use crate::ctl::host::facts::start::StartFacts;
-use crate::ctl::host::note::{DisplacedFile, UpgradeNote};
 use crate::ctl::host::read_text;
 use crate::ctl::host::rollback;
 use crate::ctl::host::service::{self, LOCAL_UNITS};
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::summary::DataSummary;
@@ -31,7 +31,7 @@ use crate::migration::summary::DataSummary;
 pub(super) const NETWORK: &str = "network-online.target";
 
 pub(super) struct UpgradeFacts {
-    pub(super) note: UpgradeNote,
+    pub(super) record: UpgradeRecord,
     pub(super) stage: UpgradeStage,
     pub(super) warnings: Vec<String>,
     pub(super) files: FileListing,
@@ -83,52 +83,56 @@ impl UpgradeFacts {
         host: &HostFacts,
         is_live: bool,
     ) -> Result<Self, CtlError> {
-        let mut note = node.note;
+        let mut record = node.record;
         let is_new = node.stage == UpgradeStage::New;
-        host.note_bound_units(&note.legacy.unit.clone(), &mut note)?;
+        host.record_bound_units(&record.legacy.unit.clone(), &mut record)?;
         let owner = service::owner()?;
         let hiding_places = programs::hiding_places();
-        let files = FileListing::read(note.directories(&hiding_places));
-        let mut config = if note.keeps_unit() {
-            kept_unit::expected_config(&mut note, is_live)?
+        let files = FileListing::read(record.directories(&hiding_places));
+        let mut config = if record.keeps_unit() {
+            kept_unit::expected_config(&mut record, is_live)?
         } else {
-            let mut launch = ServiceUnit::read(&note, &files)?.launch()?;
+            let mut launch = ServiceUnit::read(&record, &files)?.launch()?;
             if is_new {
-                note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
+                record.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
             }
             launch
                 .variables
-                .retain(|name, _| !note.hidden_variables.contains(name));
-            ServiceConfig::read(&note, &files, launch, node.stage, is_live)?
+                .retain(|name, _| !record.hidden_variables.contains(name));
+            ServiceConfig::read(&record, &files, launch, node.stage, is_live)?
         };
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
-        let names = [note.legacy.unit.clone(), note.new_unit(), NETWORK.into()];
+        let names = [
+            record.legacy.unit.clone(),
+            record.new_unit(),
+            NETWORK.into(),
+        ];
         let running = UnitFacts::of_all(&names)?
             .into_iter()
             .filter(UnitFacts::is_up);
         let running_units: Vec<_> = running.map(|unit| unit.name).collect();
-        let dir = DataDir::new(&note.data_dir);
-        let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&note.legacy.unit));
+        let dir = DataDir::new(&record.data_dir);
+        let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&record.legacy.unit));
         Ok(Self {
             stage: node.stage,
             warnings: node.warnings,
             owner,
-            drop_in: sandbox::drop_in(&note, &config.loaded, owner),
+            drop_in: sandbox::drop_in(&record, &config.loaded, owner),
             is_service_up: !is_new
-                && running_units.contains(&note.new_unit())
-                && (!note.keeps_unit() || files.has(&note.new_drop_in()))
-                && !is_legacy_up(&note, host),
+                && running_units.contains(&record.new_unit())
+                && (!record.keeps_unit() || files.has(&record.new_drop_in()))
+                && !is_legacy_up(&record, host),
             running_units,
             rollback_problem: None,
-            process_with_program: process_with_program(&note, host),
+            process_with_program: process_with_program(&record, host),
             hiding_places,
-            template: LegacyTemplate::read(&note, host),
+            template: LegacyTemplate::read(&record, host),
             is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
             // If the files cannot be read, the dry run of the start says why.
             data: DataSummary::read(&dir).ok().flatten(),
             is_swapping: legacy_files::is_swapping(&dir),
             start: None,
-            note,
+            record,
             files,
             config,
         })
@@ -146,21 +150,21 @@ impl UpgradeFacts {
     /// these checks: it has nothing to lose by trying.
     pub(super) fn read_checks(&mut self, host: &HostFacts) -> Result<(), CtlError> {
         let is_kept = self.process_with_program.is_some();
-        // A file that has come back is not set aside yet, although the note is complete.
-        let mut note = self.note.clone();
-        note.is_complete &= self.stage != UpgradeStage::Disturbed;
-        self.rollback_problem = rollback::problem(&note, host, is_kept);
-        let is_unmounted = self.note.keeps_unit() && !self.is_new() && self.data.is_none();
+        // A file that has come back is not set aside yet, although the record is complete.
+        let mut record = self.record.clone();
+        record.is_complete &= self.stage != UpgradeStage::Disturbed;
+        self.rollback_problem = rollback::problem(&record, host, is_kept);
+        let is_unmounted = self.record.keeps_unit() && !self.is_new() && self.data.is_none();
         if self.is_service_up || is_unmounted {
             return Ok(());
         }
         if let Some(data) = &self.data
-            && is_legacy_up(&self.note, host)
+            && is_legacy_up(&self.record, host)
         {
-            running_node::require_intact(&self.note.legacy.unit, data)?;
+            running_node::require_intact(&self.record.legacy.unit, data)?;
         }
         let nodes = self
-            .note
+            .record
             .units()
             .into_iter()
             .filter_map(|unit| host.node(&unit));
@@ -171,11 +175,11 @@ impl UpgradeFacts {
             &self.config.loaded,
             addresses.map(SocketAddr::port).collect(),
         );
-        if !self.note.keeps_unit() {
-            ServiceUnit::read(&self.note, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
+        if !self.record.keeps_unit() {
+            ServiceUnit::read(&self.record, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
         }
-        if !self.is_swapping && !self.note.must_rejoin() {
-            let is_in_use = is_legacy_up(&self.note, host) || legacy_files::is_catching_up();
+        if !self.is_swapping && !self.record.must_rejoin() {
+            let is_in_use = is_legacy_up(&self.record, host) || legacy_files::is_catching_up();
             let data = self.data.as_ref();
             self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
         }
@@ -193,26 +197,26 @@ fn hidden_variables(service: &Launch, legacy_variables: &[String]) -> Vec<String
         .collect()
 }
 
-fn is_legacy_up(note: &UpgradeNote, host: &HostFacts) -> bool {
-    let legacy = host.node(&note.legacy.unit);
+fn is_legacy_up(record: &UpgradeRecord, host: &HostFacts) -> bool {
+    let legacy = host.node(&record.legacy.unit);
     legacy.is_some_and(|node| node.is_legacy && node.unit.is_up())
 }
 
-fn process_with_program(note: &UpgradeNote, host: &HostFacts) -> Option<i32> {
+fn process_with_program(record: &UpgradeRecord, host: &HostFacts) -> Option<i32> {
     let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
-    if !programs::is_packaged_node(&note.legacy.program) || durable::exists(&kept) {
+    if !programs::is_packaged_node(&record.legacy.program) || durable::exists(&kept) {
         return None;
     }
     let process = host
-        .running_legacy_node(&note.legacy.unit)?
+        .running_legacy_node(&record.legacy.unit)?
         .process
         .as_ref()?;
     process.lost_program.as_ref().map(|_| process.pid)
 }
 
 impl LegacyTemplate {
-    fn read(note: &UpgradeNote, host: &HostFacts) -> Self {
-        if note.service.instance.is_none() {
+    fn read(record: &UpgradeRecord, host: &HostFacts) -> Self {
+        if record.service.instance.is_none() {
             return Self::default();
         }
         let template = Path::new(LOCAL_UNITS).join(service::TEMPLATE);

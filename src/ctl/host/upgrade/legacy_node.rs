@@ -1,4 +1,4 @@
-//! Makes the note of a legacy node: all that an upgrade must know of it before it is stopped.
+//! Makes the record of a legacy node: all that an upgrade must know of it before it is stopped.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,17 +10,17 @@ use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::drop_ins::{self, for_instance};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::note::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeNote};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{LOCAL_UNITS, PackagedService, owner};
 use crate::ctl::host::time_stamp;
+use crate::ctl::host::upgrade_record::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeRecord};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::planner::standalone;
 
-/// A note, and what only the first look at its legacy node shows.
+/// A record, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {
-    pub(super) note: UpgradeNote,
+    pub(super) record: UpgradeRecord,
     pub(super) stage: UpgradeStage,
     pub(super) legacy_settings: LegacySettings,
     /// The names of the legacy node's variables.
@@ -31,7 +31,7 @@ pub(super) struct NodeToUpgrade {
 impl NodeToUpgrade {
     pub(super) fn new(
         node: &FoundNode,
-        note: UpgradeNote,
+        record: UpgradeRecord,
         translation: Translation,
         mut warnings: Vec<String>,
     ) -> Self {
@@ -42,7 +42,7 @@ impl NodeToUpgrade {
             ));
         }
         Self {
-            note,
+            record,
             stage: UpgradeStage::New,
             legacy_settings: translation.legacy,
             legacy_variables: node.launch().variables.into_keys().collect(),
@@ -51,14 +51,14 @@ impl NodeToUpgrade {
     }
 
     /// Each file of the legacy node that is back in the service's way is displaced once more.
-    pub(super) fn disturbed(note: &UpgradeNote, facts: &HostFacts) -> Self {
-        let mut node = Self::earlier(note);
+    pub(super) fn disturbed(record: &UpgradeRecord, facts: &HostFacts) -> Self {
+        let mut node = Self::earlier(record);
         node.stage = UpgradeStage::Disturbed;
-        if note.keeps_unit() {
+        if record.keeps_unit() {
             return node;
         }
-        let config = note.service.config_file();
-        let has_legacy_config = has_former_config_again(note);
+        let config = record.service.config_file();
+        let has_legacy_config = has_former_config_again(record);
         if has_legacy_config || !durable::exists(&config) {
             node.warnings.push(format!(
                 "{} is written as it was at the upgrade. If you have changed it since, do that again.",
@@ -66,28 +66,28 @@ impl NodeToUpgrade {
             ));
         }
         let mut returned = Vec::new();
-        if let Some(found) = facts.node(&note.legacy.unit)
-            && has_legacy_unit_again(note, facts)
+        if let Some(found) = facts.node(&record.legacy.unit)
+            && has_legacy_unit_again(record, facts)
         {
-            returned = displaced_files(found, &note.service);
+            returned = displaced_files(found, &record.service);
             // Drop-ins that the legacy unit never had are the operator's, for the service.
             let is_legacy = |file: &DisplacedFile| {
-                note.displaced(&file.path).is_some() || file.path.ends_with(&note.legacy.unit)
+                record.displaced(&file.path).is_some() || file.path.ends_with(&record.legacy.unit)
             };
             returned.retain(|file| file.path != config && is_legacy(file));
         }
         if has_legacy_config {
             returned.push(DisplacedFile::new(config));
         }
-        let displaced = &mut node.note.displaced;
+        let displaced = &mut node.record.displaced;
         displaced.retain(|former| returned.iter().all(|file| file.path != former.path));
         displaced.extend(returned);
         node
     }
 
-    pub(super) fn earlier(note: &UpgradeNote) -> Self {
+    pub(super) fn earlier(record: &UpgradeRecord) -> Self {
         Self {
-            note: note.clone(),
+            record: record.clone(),
             stage: UpgradeStage::Unfinished,
             legacy_settings: LegacySettings::default(),
             legacy_variables: Vec::new(),
@@ -113,30 +113,30 @@ pub(super) fn of(node: &FoundNode, facts: &HostFacts) -> Result<NodeToUpgrade, C
     set_up::require_movable(node)?;
     let (translation, mut warnings) = translate(node)?;
     let carried_over = set_up::sort_directives(node, &translation, &mut warnings)?;
-    let mut note = first_note(node, &translation)?;
-    note.service = service_choice::choose(node, facts)?;
-    require_own_config(node, &note.service, facts)?;
-    note.carried_over = [carried_over, dependencies::read(&note)?].concat();
-    note.displaced = displaced_files(node, &note.service);
-    let config_dir = durable::resolved_dir(durable::parent(&note.service.config_file()));
+    let mut record = first_record(node, &translation)?;
+    record.service = service_choice::choose(node, facts)?;
+    require_own_config(node, &record.service, facts)?;
+    record.carried_over = [carried_over, dependencies::read(&record)?].concat();
+    record.displaced = displaced_files(node, &record.service);
+    let config_dir = durable::resolved_dir(durable::parent(&record.service.config_file()));
     if let Ok(dir) = config_dir.and_then(|dir| durable::metadata(&dir))
         && FileOwner::of(&dir).uid != owner()?.uid
     {
-        note.legacy.config_dir_owner = Some(FileOwner::of(&dir));
+        record.legacy.config_dir_owner = Some(FileOwner::of(&dir));
     }
-    note.config = config::first_text(&note, &translation, &mut warnings)?;
-    warnings.extend(service_choice::warnings(node, &note, facts));
-    warnings.extend(set_up::tmpfiles_warnings(&note.data_dir));
-    Ok(NodeToUpgrade::new(node, note, translation, warnings))
+    record.config = config::first_text(&record, &translation, &mut warnings)?;
+    warnings.extend(service_choice::warnings(node, &record, facts));
+    warnings.extend(set_up::tmpfiles_warnings(&record.data_dir));
+    Ok(NodeToUpgrade::new(node, record, translation, warnings))
 }
 
-/// A note that says nothing of the node's future unit yet.
-pub(super) fn first_note(
+/// A record that says nothing of the node's future unit yet.
+pub(super) fn first_record(
     node: &FoundNode,
     translation: &Translation,
-) -> Result<UpgradeNote, CtlError> {
+) -> Result<UpgradeRecord, CtlError> {
     set_up::require_data_on_disk(node, translation)?;
-    Ok(UpgradeNote {
+    Ok(UpgradeRecord {
         version: FORMAT_VERSION,
         is_complete: false,
         stamp: time_stamp(),

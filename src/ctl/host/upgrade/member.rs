@@ -10,10 +10,10 @@ use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::{is_local, listen_address, port_of, with_port};
-use crate::ctl::host::note::{MemberNote, UpgradeNote};
 use crate::ctl::host::plan::FactSheet;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::steps::{ClusterStep, DataStep, Step};
+use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
@@ -33,14 +33,14 @@ pub(super) struct MemberFacts {
     pub(super) voters: BTreeSet<u64>,
 }
 
-/// Checks `file` against the legacy node's data, and notes it in `note`.
-pub(super) fn note(
-    note: &mut UpgradeNote,
+/// Checks `file` against the legacy node's data, and adds it to `record`.
+pub(super) fn record(
+    record: &mut UpgradeRecord,
     mut file: ClusterFile,
     may_be_behind: bool,
 ) -> Result<(), CtlError> {
-    let id = note.node_id;
-    let data = DataSummary::read(&DataDir::new(&note.data_dir))?;
+    let id = record.node_id;
+    let data = DataSummary::read(&DataDir::new(&record.data_dir))?;
     let membership = data
         .as_ref()
         .map(|it| it.membership.clone())
@@ -53,7 +53,7 @@ pub(super) fn note(
         }
         .into());
     }
-    let port = note.listen.port();
+    let port = record.listen.port();
     if let Some(http) = line.http.as_ref().filter(|it| port_of(it) != Some(port)) {
         return Err(Refusal::OtherPort {
             http: http.clone(),
@@ -72,8 +72,8 @@ pub(super) fn note(
         .into());
     }
     // The other members' `aspenctl` must reach it.
-    if note.listen.ip().is_loopback() {
-        note.listen = listen_address(&with_port(&line.peer, port));
+    if record.listen.ip().is_loopback() {
+        record.listen = listen_address(&with_port(&line.peer, port));
     }
     guess_ports(&mut file, &membership, id, port);
     let invalid_state = data.and_then(|it| SourceView::of(&it.state).invalid_state);
@@ -83,7 +83,7 @@ pub(super) fn note(
     } else {
         Role::Learner
     };
-    note.member = Some(MemberNote {
+    record.member = Some(MemberRecord {
         file: file.to_text(),
         rejoins_as: has_lost_writes.then_some(role),
         has_shared_files: false,
@@ -110,7 +110,7 @@ fn guess_ports(file: &mut ClusterFile, membership: &Membership, own_id: u64, own
 /// Adds the node's place in its cluster, also for the command that compares all members.
 pub(super) fn describe(
     sheet: &mut FactSheet,
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     data: Option<&DataSummary>,
     is_new: bool,
     running: bool,
@@ -122,14 +122,14 @@ pub(super) fn describe(
     if members.is_empty() {
         "this node was never reached, and gets all data from the others".clone_into(&mut text);
     }
-    if note.member.is_some() {
+    if record.member.is_some() {
         sheet.add("cluster", &text, json!({}));
     }
     sheet.add_fields(json!(MemberFacts {
-        port: Some(note.listen.port()),
+        port: Some(record.listen.port()),
         is_new,
         running,
-        has_lost_writes: note.must_rejoin(),
+        has_lost_writes: record.must_rejoin(),
         applied: data.and_then(|data| data.applied).map(|id| id.index),
         members: Some(BTreeSet::from_iter(members)),
         voters,
@@ -137,23 +137,27 @@ pub(super) fn describe(
 }
 
 /// Removes a member that has lost writes, and sets its data aside, once the others have a leader.
-pub(super) fn leave_steps(note: &UpgradeNote, file: &ClusterFile) -> [Step; 2] {
-    let id = note.node_id;
+pub(super) fn leave_steps(record: &UpgradeRecord, file: &ClusterFile) -> [Step; 2] {
+    let id = record.node_id;
     let others = file.members.keys().copied().filter(|it| *it != id);
     let access = ClusterAccess::to_lines(file, others);
     [
         ClusterStep::RemoveMember { access, id }.into(),
-        DataStep::set_aside(DataDir::new(&note.data_dir)).into(),
+        DataStep::set_aside(DataDir::new(&record.data_dir)).into(),
     ]
 }
 
 /// Stores the member's peer address in place of the legacy text, or adds the member again.
-pub(super) fn add_step(note: &UpgradeNote, file: &ClusterFile, settings: &Sections) -> ClusterStep {
+pub(super) fn add_step(
+    record: &UpgradeRecord,
+    file: &ClusterFile,
+    settings: &Sections,
+) -> ClusterStep {
     ClusterStep::AddMember {
         access: ClusterAccess::to_all(file),
-        unit: note.service.unit(),
+        unit: record.service.unit(),
         settings: Box::new(settings.clone()),
-        peer: file.members[&note.node_id].peer.clone(),
-        role: note.member.as_ref().and_then(|it| it.rejoins_as),
+        peer: file.members[&record.node_id].peer.clone(),
+        role: record.member.as_ref().and_then(|it| it.rejoins_as),
     }
 }

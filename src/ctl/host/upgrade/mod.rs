@@ -1,10 +1,11 @@
 //! `aspenctl upgrade`.
 //!
 //! - `candidates` finds the node to work on, and `stage` says how far it has come.
-//! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
-//!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
-//!   its successor, `dependencies` places that among the other units, and `member` adds what a cluster needs.
-//! - `kept_unit` makes the note of a node that stays in its own unit.
+//! - `legacy_node` makes the record of a legacy node. `set_up` checks it, `directives` sorts the
+//!   settings of its unit, and `running_node` corrects the others by what its process does.
+//!   `service_choice` names its successor, `dependencies` places that among the other units, and
+//!   `member` adds what a cluster needs.
+//! - `kept_unit` makes the record of a node that stays in its own unit.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `remote` for all members of a cluster.
@@ -45,13 +46,13 @@ use super::cluster::file;
 use super::cluster::remote::parse_template;
 use super::facts::nodes::HostFacts;
 use super::lock::take_host;
-use super::note::UpgradeNote;
 use super::plan::FactSheet;
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::steps::Step;
 use super::summary;
 use super::systemd::UnitFacts;
+use super::upgrade_record::UpgradeRecord;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
@@ -121,7 +122,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
         unit = Some(UnitFacts::of(name)?.name);
     }
     let host = HostFacts::read(unit.as_ref())?;
-    host.require_readable_notes()?;
+    host.require_readable_records()?;
     let mut candidates = candidates(&host);
     candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
     if let Some(id) = options.id {
@@ -143,16 +144,16 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             let mut node = legacy_node::of(found, &host)?;
             if let Some(mut file) = cluster {
                 if options.keep_credentials {
-                    file::take_credentials_of(&node.note.service, &mut file);
+                    file::take_credentials_of(&node.record.service, &mut file);
                 }
                 let may_be_behind = options.missed_change || options.with_others;
-                member::note(&mut node.note, file, may_be_behind)?;
+                member::record(&mut node.record, file, may_be_behind)?;
             }
             node
         }
-        [Upgradable::Unfinished(note)] => {
+        [Upgradable::Unfinished(record)] => {
             // The member's copy has the secret of the last rotation.
-            let own_files = [note.cluster_file(), file::copy_of(&note.service)];
+            let own_files = [record.cluster_file(), file::copy_of(&record.service)];
             let is_own = |file: &ClusterFile| {
                 own_files
                     .iter()
@@ -162,9 +163,9 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             if cluster.is_some_and(|file| !is_own(&file)) {
                 return Err(Refusal::OtherClusterFile.into());
             }
-            NodeToUpgrade::earlier(note)
+            NodeToUpgrade::earlier(record)
         }
-        [Upgradable::Disturbed(note)] => NodeToUpgrade::disturbed(note, &host),
+        [Upgradable::Disturbed(record)] => NodeToUpgrade::disturbed(record, &host),
         [Upgradable::OnRedb(found)] => {
             let mut plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
             if options.with_others {
@@ -190,10 +191,10 @@ fn replace(
     options: &UpgradeOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let note = node.note.clone();
-    if options.keep_unit && !note.keeps_unit() {
+    let record = node.record.clone();
+    if options.keep_unit && !record.keeps_unit() {
         let reason = "its upgrade began without that option, so run aspenctl rollback first";
-        return Err(Refusal::cannot_keep(&note.legacy.unit, reason).into());
+        return Err(Refusal::cannot_keep(&record.legacy.unit, reason).into());
     }
     let mut facts = UpgradeFacts::read(node, host, options.live)?;
     facts.read_checks(host)?;
@@ -201,7 +202,8 @@ fn replace(
     if options.with_others {
         super::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     }
-    super::nightly_backups::add_to(plan).carry_out(&options.consent, json, || summary(&note, host))
+    super::nightly_backups::add_to(plan)
+        .carry_out(&options.consent, json, || summary(&record, host))
 }
 
 fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
@@ -214,30 +216,30 @@ fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
 /// The steps that undo a failed rollback of the legacy unit `unit`.
 pub(super) fn after_failed_rollback(unit: &String) -> Result<Vec<Step>, CtlError> {
     let host = HostFacts::read(Some(unit))?;
-    let Some(note) = host.note(unit).filter(|note| !note.is_complete) else {
+    let Some(record) = host.record(unit).filter(|record| !record.is_complete) else {
         return Ok(Vec::new());
     };
-    let facts = UpgradeFacts::read(NodeToUpgrade::earlier(note), &host, false)?;
+    let facts = UpgradeFacts::read(NodeToUpgrade::earlier(record), &host, false)?;
     Ok(plan::plan(facts, &host, false)?.steps)
 }
 
-fn summary(note: &UpgradeNote, host: &HostFacts) -> FactSheet {
-    let service = note.new_unit();
+fn summary(record: &UpgradeRecord, host: &HostFacts) -> FactSheet {
+    let service = record.new_unit();
     let mut sheet = FactSheet::new(format!(
         "Done. {service} serves from SQLite on {}.",
-        note.listen
+        record.listen
     ));
-    summary::add_migration(&mut sheet, &DataDir::new(&note.data_dir));
-    let config = if note.keeps_unit() {
-        note.new_drop_in()
+    summary::add_migration(&mut sheet, &DataDir::new(&record.data_dir));
+    let config = if record.keeps_unit() {
+        record.new_drop_in()
     } else {
-        note.service.config_file()
+        record.service.config_file()
     };
     let config = config.display().to_string();
-    let fields = json!({"service": service, "listen": note.listen, "config": config});
+    let fields = json!({"service": service, "listen": record.listen, "config": config});
     sheet.add("settings", &config, fields);
-    let mut rollback = host.command_for("rollback", &note.legacy.unit);
-    if note.listed_members() > 1 {
+    let mut rollback = host.command_for("rollback", &record.legacy.unit);
+    if record.listed_members() > 1 {
         "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
     }
     sheet.add("rollback", &rollback, json!({"rollback": rollback}));

@@ -6,7 +6,7 @@
 //! - The legacy program never starts on its redb files once it has stopped. So the legacy unit is guarded
 //!   before the stop. If the service has the same name, that guard stays until the legacy unit's files
 //!   are aside.
-//! - A rollback can undo all that was done. So the note is saved before any other change.
+//! - A rollback can undo all that was done. So the record is saved before any other change.
 
 use std::path::Path;
 
@@ -20,11 +20,11 @@ use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::kept_name;
-use crate::ctl::host::note::{DisplacedFile, KeptUnit, UpgradeNote};
 use crate::ctl::host::plan::{FactSheet, Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER};
 use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
+use crate::ctl::host::upgrade_record::{DisplacedFile, KeptUnit, UpgradeRecord};
 use crate::ctl::host::{drop_ins, figures, rollback};
 use crate::fs::names::{DataDir, parent};
 
@@ -35,15 +35,15 @@ pub(super) fn plan(
     stores_address: bool,
 ) -> Result<Plan, CtlError> {
     let member_files = facts.config.member.take().map(|setup| setup.steps);
-    let mut note = facts.note.clone();
-    if facts.config.origin == ConfigOrigin::Note {
-        note.config.clone_from(&facts.config.text);
+    let mut record = facts.record.clone();
+    if facts.config.origin == ConfigOrigin::Record {
+        record.config.clone_from(&facts.config.text);
     }
-    if let Some(member) = &mut note.member {
+    if let Some(member) = &mut record.member {
         member.has_shared_files = false;
         member.awaited.clear();
     }
-    let service = note.new_unit();
+    let service = record.new_unit();
     let settings = &facts.config.loaded.settings;
     let mut plan = describe(&facts, host)?;
 
@@ -52,15 +52,15 @@ pub(super) fn plan(
     } else {
         let purpose = format!(
             "Save the settings for a rollback in {}",
-            note.file().display()
+            record.file().display()
         );
-        plan.add(FileStep::save(&note, false, &purpose));
-        plan.add(FileStep::guard(&note.legacy.unit));
+        plan.add(FileStep::save(&record, false, &purpose));
+        plan.add(FileStep::guard(&record.legacy.unit));
         if let Some(pid) = facts.process_with_program {
             let to = kept_name(Path::new(NODE_PROGRAM));
             plan.add(FileStep::KeepProgram { pid, to });
         }
-        if let Some(kept) = &note.kept_unit {
+        if let Some(kept) = &record.kept_unit {
             change_program(&mut plan, &facts, kept);
         } else {
             split_template(&mut plan, &facts);
@@ -69,24 +69,24 @@ pub(super) fn plan(
             hand_over(&mut plan, &facts);
         }
     }
-    if !note.keeps_unit() {
+    if !record.keeps_unit() {
         plan.add(UnitStep::enable(&service));
     }
     plan.add(UnitStep::Start(service));
-    let is_alone = note.listed_members() == 1;
+    let is_alone = record.listed_members() == 1;
     if is_alone {
         undo_steps_so_far(&mut plan, &facts);
     }
-    plan.add_all(UnitStep::start_again(&note.stopped_units));
-    note.stopped_units.clear();
+    plan.add_all(UnitStep::start_again(&record.stopped_units));
+    record.stopped_units.clear();
     retire_legacy_node(&mut plan, &facts, host);
-    if let Some(file) = note.cluster_file()
-        && (stores_address || note.must_rejoin())
+    if let Some(file) = record.cluster_file()
+        && (stores_address || record.must_rejoin())
         && facts.stage != UpgradeStage::Disturbed
     {
-        plan.add(member::add_step(&note, &file, settings));
+        plan.add(member::add_step(&record, &file, settings));
     }
-    if let Some(member) = &mut note.member {
+    if let Some(member) = &mut record.member {
         member.rejoins_as = None;
     }
     plan.add(await_node(&facts));
@@ -95,7 +95,7 @@ pub(super) fn plan(
         undo_steps_so_far(&mut plan, &facts);
     }
     plan.add(FileStep::save(
-        &note,
+        &record,
         true,
         "Note that the upgrade is complete",
     ));
@@ -104,13 +104,13 @@ pub(super) fn plan(
 
 fn await_node(facts: &UpgradeFacts) -> UnitStep {
     // A member that has lost writes gets the data of the others.
-    let data = if facts.note.must_rejoin() {
+    let data = if facts.record.must_rejoin() {
         None
     } else {
         facts.data.as_ref()
     };
     UnitStep::AwaitNode(Box::new(ExpectedNode {
-        unit: facts.note.new_unit(),
+        unit: facts.record.new_unit(),
         settings: facts.config.loaded.settings.clone(),
         data: Some(ExpectedData::of(data)),
     }))
@@ -118,7 +118,7 @@ fn await_node(facts: &UpgradeFacts) -> UnitStep {
 
 /// The legacy node comes back only if it ran, or if an interrupted command has stopped it.
 fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
-    let unit = facts.note.legacy.unit.clone();
+    let unit = facts.record.legacy.unit.clone();
     let was_stopped = facts.is_new() && !facts.is_up(&unit);
     let was_replaced = facts.is_service_up || facts.stage == UpgradeStage::Disturbed;
     if was_replaced || was_stopped || facts.rollback_problem.is_some() {
@@ -129,34 +129,34 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
     );
     let undo = Undo::Opposite(Box::new(move || rollback::after_failed_upgrade(&unit)));
     plan.undo_steps_so_far(undo, outcome);
-    let dir = DataDir::new(&facts.note.data_dir);
+    let dir = DataDir::new(&facts.record.data_dir);
     plan.warnings_after_undo = Some(Box::new(move || rollback::legacy_limits(&dir)));
 }
 
 /// Whether an earlier run has come so far that the service may start.
 fn has_handed_over(facts: &UpgradeFacts) -> bool {
-    let service = facts.note.new_unit();
+    let service = facts.record.new_unit();
     let is_in_the_way =
         |file: &DisplacedFile| facts.files.has(&file.path) && !file.is_aside(&facts.files);
     !facts.is_new()
-        && !facts.note.displaced.iter().any(is_in_the_way)
-        && facts.files.has(&facts.note.new_drop_in())
+        && !facts.record.displaced.iter().any(is_in_the_way)
+        && facts.files.has(&facts.record.new_drop_in())
         && !facts.files.has(&drop_ins::guard_file(&service))
 }
 
 /// A plan without steps. Fails if the service would not start.
 fn describe(facts: &UpgradeFacts, host: &HostFacts) -> Result<Plan, CtlError> {
-    let note = &facts.note;
+    let record = &facts.record;
     let settings = &facts.config.loaded.settings;
     let mut plan = Plan {
-        found: describe_node(note, host, facts.stage),
+        found: describe_node(record, host, facts.stage),
         warnings: [&facts.warnings[..], &facts.config.warnings].concat(),
-        after_failure: host.advice_after_failure("upgrade", note),
-        units: note.units(),
+        after_failure: host.advice_after_failure("upgrade", record),
+        units: record.units(),
         ..Plan::default()
     };
     if let Some(problem) = &facts.rollback_problem {
-        let upgrade = host.command_for("upgrade", &note.legacy.unit);
+        let upgrade = host.command_for("upgrade", &record.legacy.unit);
         plan.after_failure =
             format!("No write is lost. Remove the cause, and run {upgrade} again.");
         plan.warnings.push(format!(
@@ -165,15 +165,15 @@ fn describe(facts: &UpgradeFacts, host: &HostFacts) -> Result<Plan, CtlError> {
     }
     figures::add_clients(&mut plan.found, settings, true);
     let data = facts.data.as_ref();
-    let is_running = host.running_legacy_node(&note.legacy.unit).is_some();
+    let is_running = host.running_legacy_node(&record.legacy.unit).is_some();
     member::describe(
         &mut plan.found,
-        note,
+        record,
         data,
         facts.stage == UpgradeStage::New,
         is_running,
     );
-    if note.must_rejoin() {
+    if record.must_rejoin() {
         plan.warnings.push(
             "This member has lost writes under the legacy release. Once the others have a leader, its \
              data is set aside, and it gets theirs."
@@ -190,8 +190,8 @@ fn describe(facts: &UpgradeFacts, host: &HostFacts) -> Result<Plan, CtlError> {
     Ok(plan)
 }
 
-fn describe_node(note: &UpgradeNote, host: &HostFacts, stage: UpgradeStage) -> FactSheet {
-    let legacy = &note.legacy;
+fn describe_node(record: &UpgradeRecord, host: &HostFacts, stage: UpgradeStage) -> FactSheet {
+    let legacy = &record.legacy;
     let is_running = host.running_legacy_node(&legacy.unit).is_some();
     let state = if is_running { "running" } else { "stopped" };
     let unit = &legacy.unit;
@@ -206,14 +206,18 @@ fn describe_node(note: &UpgradeNote, host: &HostFacts, stage: UpgradeStage) -> F
     let text = format!("{program}, as the user {}", legacy.user_name());
     let fields = json!({"unit": legacy.unit, "program": program, "user": legacy.user_name()});
     sheet.add("program", &text, fields);
-    let mut text = format!("id {}, listening on {}", note.node_id, legacy.listen);
-    if note.listen != legacy.listen {
-        text += &format!("; will listen on {}, for the other members", note.listen);
+    let mut text = format!("id {}, listening on {}", record.node_id, legacy.listen);
+    if record.listen != legacy.listen {
+        text += &format!("; will listen on {}, for the other members", record.listen);
     }
     let fields =
-        json!({"node_id": note.node_id, "listen": note.listen, "service": note.new_unit()});
+        json!({"node_id": record.node_id, "listen": record.listen, "service": record.new_unit()});
     sheet.add("node", &text, fields);
-    let carried_over: Vec<_> = note.carried_over.iter().map(ToString::to_string).collect();
+    let carried_over: Vec<_> = record
+        .carried_over
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     for (at, line) in carried_over.iter().enumerate() {
         let label = if at == 0 { "keeps" } else { "" };
         sheet.add(label, line, json!({"carried_over": carried_over}));
@@ -237,21 +241,21 @@ fn split_template(plan: &mut Plan, facts: &UpgradeFacts) {
 /// This comes before the stop, to keep the downtime short: the legacy node has read its file already.
 fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
     let config = &facts.config;
-    let file = facts.note.service.config_file();
-    if let Some(mut owner) = facts.note.legacy.config_dir_owner {
+    let file = facts.record.service.config_file();
+    if let Some(mut owner) = facts.record.legacy.config_dir_owner {
         owner.uid = facts.owner.uid;
         plan.add(FileStep::GiveDirectory {
             path: parent(&file).to_owned(),
             owner,
         });
     }
-    if let Some(former) = facts.note.displaced(&file)
+    if let Some(former) = facts.record.displaced(&file)
         && !former.is_aside(&facts.files)
     {
         plan.add(FileStep::set_aside(former));
     }
     match &config.origin {
-        ConfigOrigin::Note => {
+        ConfigOrigin::Record => {
             let purpose = format!("Write the legacy node's settings to {}", file.display());
             plan.add(FileStep::write_with_mode(
                 file,
@@ -275,15 +279,15 @@ fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
 
 /// The steps from the stop of the legacy node until the service may start.
 fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
-    let UpgradeFacts { note, files, .. } = facts;
-    let legacy = &note.legacy.unit;
-    let service = note.new_unit();
-    let dir = DataDir::new(&note.data_dir);
+    let UpgradeFacts { record, files, .. } = facts;
+    let legacy = &record.legacy.unit;
+    let service = record.new_unit();
+    let dir = DataDir::new(&record.data_dir);
     // Otherwise the node would be down while the service waits for it.
     if !facts.is_up(NETWORK) {
         plan.add(UnitStep::Start(NETWORK.to_owned()));
     }
-    if !note.shares_unit_name() && facts.is_up(&service) {
+    if !record.shares_unit_name() && facts.is_up(&service) {
         plan.add(UnitStep::Stop(service.clone()));
     }
     // A member that has stopped can go back only together with all others.
@@ -294,15 +298,18 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     if facts.is_swapping {
         plan.add(DataStep::Swap(dir.clone()));
     }
-    for file in &note.displaced {
-        if file.path != note.service.config_file() && !file.is_aside(files) {
+    for file in &record.displaced {
+        if file.path != record.service.config_file() && !file.is_aside(files) {
             plan.add(FileStep::set_aside(file));
         }
     }
     remove_rollback_files(plan, facts);
     // An unfinished rollback has set the operator's drop-ins for the service aside.
     for aside in files.in_dir(&drop_ins::dir_of(&service)) {
-        if let Some(former) = aside.to_string_lossy().strip_suffix(&note.service_suffix()) {
+        if let Some(former) = aside
+            .to_string_lossy()
+            .strip_suffix(&record.service_suffix())
+        {
             plan.add(FileStep::Rename {
                 from: aside.clone(),
                 to: former.into(),
@@ -311,23 +318,23 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     }
     let mut dir_owner = facts.owner;
     // If its state directory had another group, systemd would take every file in it.
-    if note.data_dir != note.service.state_dir() {
-        dir_owner = dir_owner.taking_from(note.legacy.dir_owner);
+    if record.data_dir != record.service.state_dir() {
+        dir_owner = dir_owner.taking_from(record.legacy.dir_owner);
     }
     plan.add(DataStep::Give {
         dir,
         user: SERVICE_USER.to_owned(),
         dir_owner,
-        file_owner: facts.owner.taking_from(note.legacy.file_owner),
+        file_owner: facts.owner.taking_from(record.legacy.file_owner),
     });
-    if let Some(file) = note.cluster_file()
-        && note.must_rejoin()
+    if let Some(file) = record.cluster_file()
+        && record.must_rejoin()
     {
-        plan.add_all(member::leave_steps(note, &file));
+        plan.add_all(member::leave_steps(record, &file));
     }
     // The links that the packaged unit has had so far would start the node at another time.
-    if !note.shares_unit_name()
-        && note
+    if !record.shares_unit_name()
+        && record
             .carried_over
             .iter()
             .any(|setting| setting.section == "Install")
@@ -340,21 +347,21 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
         facts.drop_in.clone(),
         &format!("Let the packaged {service} use the data where it is"),
     ));
-    if note.shares_unit_name() || files.has(&drop_ins::guard_file(&service)) {
+    if record.shares_unit_name() || files.has(&drop_ins::guard_file(&service)) {
         plan.add(FileStep::remove_guard(&service));
     }
 }
 
 /// Like [`hand_over`], for a node that stays in its unit.
 fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
-    let unit = &facts.note.legacy.unit;
+    let unit = &facts.record.legacy.unit;
     plan.add(UnitStep::Stop(unit.clone()));
     remove_rollback_files(plan, facts);
     // An unfinished rollback may have left the files half exchanged, on a disk that is not mounted now.
     if facts.stage == UpgradeStage::Unfinished {
         plan.add_all(Step::start_without_node(unit));
-        plan.add(DataStep::Swap(DataDir::new(&facts.note.data_dir)));
-        plan.add(DataStep::give_to_legacy_user(&facts.note));
+        plan.add(DataStep::Swap(DataDir::new(&facts.record.data_dir)));
+        plan.add(DataStep::give_to_legacy_user(&facts.record));
         plan.add(UnitStep::Stop(unit.clone()));
     }
     plan.add_all(
@@ -371,7 +378,7 @@ fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
         .map(|(name, value)| drop_ins::variable_line(name, value));
     plan.add(FileStep::write(file, lines.collect(), &purpose));
     plan.add(FileStep::write(
-        facts.note.new_drop_in(),
+        facts.record.new_drop_in(),
         drop_ins::kept_unit(unit, &kept.lines),
         &format!("Have {unit} read that file, and run {NODE_PROGRAM}"),
     ));
@@ -379,7 +386,7 @@ fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
 }
 
 fn remove_rollback_files(plan: &mut Plan, facts: &UpgradeFacts) {
-    let unit = &facts.note.legacy.unit;
+    let unit = &facts.record.legacy.unit;
     for path in [
         drop_ins::on_sqlite_file(unit),
         drop_ins::on_sqlite_variables_file(unit),
@@ -391,13 +398,13 @@ fn remove_rollback_files(plan: &mut Plan, facts: &UpgradeFacts) {
 }
 
 fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, host: &HostFacts) {
-    let legacy = &facts.note.legacy;
+    let legacy = &facts.record.legacy;
     // `systemctl disable` would also remove a link to the unit's file. The guard is enough for that one.
-    if legacy.was_enabled && !facts.note.shares_unit_name() && !facts.is_unit_linked {
+    if legacy.was_enabled && !facts.record.shares_unit_name() && !facts.is_unit_linked {
         plan.add(UnitStep::Disable(legacy.unit.clone()));
     }
     // The wrapper of a kept unit needs the path of the legacy program.
-    if facts.note.keeps_unit()
+    if facts.record.keeps_unit()
         || host.kept_units().next().is_some()
         || host
             .legacy_nodes()

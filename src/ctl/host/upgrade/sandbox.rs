@@ -15,11 +15,11 @@ use crate::config::launch::Launch;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::drop_ins::{self, for_instance, quoted};
 use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{UnitFacts, trial};
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::os::own_unit::HOMES;
 
@@ -35,13 +35,13 @@ pub(super) struct ServiceUnit {
 }
 
 impl ServiceUnit {
-    pub(super) fn read(note: &UpgradeNote, files: &FileListing) -> Result<Self, CtlError> {
-        let name = note.service.unit();
+    pub(super) fn read(record: &UpgradeRecord, files: &FileListing) -> Result<Self, CtlError> {
+        let name = record.service.unit();
         let has_legacy_template = files.has(&Path::new(LOCAL_UNITS).join(TEMPLATE));
         let is_of_legacy_unit = |file: &Path| {
             let is_of_template = for_instance(file, &name) != file;
             is_of_template && has_legacy_template
-                || note
+                || record
                     .displaced(file)
                     .is_some_and(|file| !file.is_aside(files))
         };
@@ -49,7 +49,7 @@ impl ServiceUnit {
         let mut drop_ins = unit.drop_ins.clone();
         drop_ins.retain(|file| !drop_ins::is_generated(file) && !is_of_legacy_unit(file));
         Ok(Self {
-            file: note.service.unit_file().ok_or(Refusal::NoPackage)?,
+            file: record.service.unit_file().ok_or(Refusal::NoPackage)?,
             name,
             drop_ins,
             is_refused_by_systemd: unit.has_bad_setting(),
@@ -204,8 +204,8 @@ fn opening_home(data_dir: &Path) -> Option<String> {
 }
 
 /// The drop-in that lets the service, which runs as `user`, use the data under its own path.
-pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner) -> String {
-    let quoted_dir = quoted(&note.data_dir.to_string_lossy());
+pub(super) fn drop_in(record: &UpgradeRecord, loaded: &LoadedConfig, user: FileOwner) -> String {
+    let quoted_dir = quoted(&record.data_dir.to_string_lossy());
     let mut text = format!(
         "# Written by aspenctl upgrade: the data stays where the legacy node kept it.\n\
          [Unit]\n\
@@ -214,9 +214,9 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
          [Service]\n\
          BindPaths={quoted_dir}\n"
     );
-    if let Some(lines) = opening_home(&note.data_dir) {
+    if let Some(lines) = opening_home(&record.data_dir) {
         text += &lines;
-    } else if let Some(closed) = closed_ancestor(&note.data_dir, user) {
+    } else if let Some(closed) = closed_ancestor(&record.data_dir, user) {
         // Releases of systemd differ in how this setting takes these characters.
         let is_plain = |dir: &&Path| !dir.to_string_lossy().contains([':', '\\']);
         let path = closed
@@ -227,20 +227,20 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
         text += "# The service may not enter this directory. It sees only its data there.\n";
         text += &format!("TemporaryFileSystem={}\n", quoted(&format!("{path}:ro")));
     }
-    let state_dir = note.service.state_dir();
+    let state_dir = record.service.state_dir();
     let is_foreign =
-        |dir: Metadata| dir.is_symlink() || dir.uid() != user.uid && state_dir != note.data_dir;
+        |dir: Metadata| dir.is_symlink() || dir.uid() != user.uid && state_dir != record.data_dir;
     if durable::metadata(&state_dir).is_ok_and(is_foreign) {
         text += "# systemd refuses a symbolic link there, and would take all files of another user.\nStateDirectory=\n";
     }
-    if has_legacy_logs(&note.service, user)
-        || loaded.settings.log.file == Some(note.service.spare_log_file())
+    if has_legacy_logs(&record.service, user)
+        || loaded.settings.log.file == Some(record.service.spare_log_file())
     {
         text +=
             "# The usual directory is the legacy node's, and systemd would take all files in it.\n";
         text += &format!(
             "LogsDirectory=\nLogsDirectory={}\n",
-            note.service.spare_log_dir_name()
+            record.service.spare_log_dir_name()
         );
     }
     let mut ports = addresses_of(loaded)
@@ -252,23 +252,23 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
                  PrivateUsers=no\n";
     }
-    if note.shares_unit_name() {
+    if record.shares_unit_name() {
         text += "# If the legacy unit is put back, its program must not start on this data.\n\
                  ExecStartPre=+/bin/sh -c \"grep -q '^Type=notify' %y || \
                  { echo '%y is the legacy unit. Run aspenctl upgrade.'; exit 78; }\"\n";
     }
-    if !note.hidden_variables.is_empty() {
-        let config = note.service.config_file();
+    if !record.hidden_variables.is_empty() {
+        let config = record.service.config_file();
         text += &format!(
             "# These were the legacy node's. {} has the settings now.\n",
             config.display()
         );
-        text += &format!("UnsetEnvironment={}\n", note.hidden_variables.join(" "));
+        text += &format!("UnsetEnvironment={}\n", record.hidden_variables.join(" "));
     }
-    if !note.carried_over.is_empty() {
-        text += &format!("\n# From the legacy unit {}.\n", note.legacy.unit);
+    if !record.carried_over.is_empty() {
+        text += &format!("\n# From the legacy unit {}.\n", record.legacy.unit);
     }
-    for directives in note.carried_over.chunk_by(|a, b| a.section == b.section) {
+    for directives in record.carried_over.chunk_by(|a, b| a.section == b.section) {
         text += &format!("[{}]\n", directives[0].section);
         text.extend(directives.iter().map(|directive| format!("{directive}\n")));
     }

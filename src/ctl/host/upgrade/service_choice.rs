@@ -2,18 +2,18 @@
 
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{PackagedService, is_packaged_unit};
 use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
 use crate::migration::summary::DataSummary;
 
 /// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
 pub(super) fn choose(node: &FoundNode, facts: &HostFacts) -> Result<PackagedService, CtlError> {
     let unit = &node.unit.name;
-    let notes = facts.notes.iter().filter(|it| it.legacy.unit != *unit);
-    let mut taken: Vec<_> = notes.map(UpgradeNote::new_unit).collect();
+    let records = facts.records.iter().filter(|it| it.legacy.unit != *unit);
+    let mut taken: Vec<_> = records.map(UpgradeRecord::new_unit).collect();
     for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
         let has_own_data = other.has_run && other.data_dir != node.data_dir;
         if (has_own_data || other.process.is_some()) && !is_unused_default_node(other) {
@@ -67,24 +67,25 @@ fn instance_name(unit: &str) -> String {
 }
 
 /// What the operator must know because the service has another name than the legacy unit, or than usual.
-pub(super) fn warnings(node: &FoundNode, note: &UpgradeNote, facts: &HostFacts) -> Vec<String> {
+pub(super) fn warnings(node: &FoundNode, record: &UpgradeRecord, facts: &HostFacts) -> Vec<String> {
     let mut warnings = Vec::new();
-    if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
+    if !record.shares_unit_name() && !node.unit.dependents.is_empty() {
         warnings.push(format!(
             "These units depend on {}, which no longer starts: {}. Have them name {} instead, or use --keep-unit.",
             node.unit.name,
             node.unit.dependents.join(", "),
-            note.service.unit()
+            record.service.unit()
         ));
     }
-    let service = note.service.unit();
-    if note.service.instance.is_some() {
+    let service = record.service.unit();
+    if record.service.instance.is_some() {
         warnings.push(format!(
             "This node becomes {service}. The nightly backup, and aspenctl without --endpoint {}, use \
              aspen-node.service, and so not this node.",
-            note.listen
+            record.listen
         ));
-    } else if !note.shares_unit_name() && facts.node(&service).is_some_and(is_unused_default_node) {
+    } else if !record.shares_unit_name() && facts.node(&service).is_some_and(is_unused_default_node)
+    {
         warnings.push(format!(
             "{service} has been started before, but has no keys. This node takes its place."
         ));

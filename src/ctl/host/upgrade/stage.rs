@@ -7,9 +7,9 @@ use super::to_sqlite;
 use crate::config::settings::Backend;
 use crate::config::{rewrite, translate};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,11 +23,11 @@ pub(super) enum UpgradeStage {
 }
 
 /// Whether something has undone a part of a complete upgrade.
-pub(super) fn is_disturbed(note: &UpgradeNote, facts: &HostFacts) -> bool {
-    if note.keeps_unit() {
-        return !durable::exists(&note.new_drop_in());
+pub(super) fn is_disturbed(record: &UpgradeRecord, facts: &HostFacts) -> bool {
+    if record.keeps_unit() {
+        return !durable::exists(&record.new_drop_in());
     }
-    let config = note.service.config_file();
+    let config = record.service.config_file();
     // An operator may go on using the former file, as long as it works.
     let cannot_start = |node: &FoundNode| {
         !to_sqlite::is_due(node)
@@ -35,16 +35,17 @@ pub(super) fn is_disturbed(note: &UpgradeNote, facts: &HostFacts) -> bool {
                 || !is_readable_by_service(&config)
                 || require_usable_config(node).is_err())
     };
-    has_legacy_unit_again(note, facts)
+    has_legacy_unit_again(record, facts)
         || !durable::exists(&config)
-        || has_former_config_again(note) && facts.node(&note.new_unit()).is_some_and(cannot_start)
+        || has_former_config_again(record)
+            && facts.node(&record.new_unit()).is_some_and(cannot_start)
 }
 
 /// Whether the service has a legacy configuration file, or the one that the upgrade has set aside.
-pub(super) fn has_former_config_again(note: &UpgradeNote) -> bool {
-    let config = note.service.config_file();
+pub(super) fn has_former_config_again(record: &UpgradeRecord) -> bool {
+    let config = record.service.config_file();
     let text = rewrite::text_of(&config);
-    let former = note
+    let former = record
         .displaced(&config)
         .map(|file| rewrite::text_of(&file.aside));
     durable::exists(&config) && (translate::is_legacy_file(&text) || former == Some(text))
@@ -81,7 +82,8 @@ pub(super) fn require_usable_config(node: &FoundNode) -> Result<(), Refusal> {
 }
 
 /// As after a run of the playbook that had installed the legacy node.
-pub(super) fn has_legacy_unit_again(note: &UpgradeNote, facts: &HostFacts) -> bool {
-    let unit = facts.node(&note.legacy.unit).map(|node| &node.unit);
-    note.shares_unit_name() && unit.is_some_and(|unit| !unit.is_masked() && !unit.reports_readiness)
+pub(super) fn has_legacy_unit_again(record: &UpgradeRecord, facts: &HostFacts) -> bool {
+    let unit = facts.node(&record.legacy.unit).map(|node| &node.unit);
+    record.shares_unit_name()
+        && unit.is_some_and(|unit| !unit.is_masked() && !unit.reports_readiness)
 }

@@ -9,11 +9,11 @@ use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::start::StartFacts;
-use crate::ctl::host::note::KeptUnit;
 use crate::ctl::host::plan::Plan;
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::host::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::steps::{Step, UnitStep};
+use crate::ctl::host::upgrade_record::KeptUnit;
 use crate::format::Kind;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::requests::Role;
@@ -28,24 +28,24 @@ const ACCESS: &str = "aspen-node.service.d/10-aspenctl-upgrade.conf";
 
 type Change = fn(&mut UpgradeFacts);
 
-/// The running legacy node of a recorded note, before any change.
-fn untouched(note: &str) -> UpgradeFacts {
-    let note = samples::note(note);
+/// The running legacy node of a sample record, before any change.
+fn untouched(record: &str) -> UpgradeFacts {
+    let record = samples::record(record);
     UpgradeFacts {
         stage: UpgradeStage::New,
         warnings: Vec::new(),
-        files: samples::files(&note, &[CONFIG, &note.legacy.unit, LEGACY_PROGRAM]),
+        files: samples::files(&record, &[CONFIG, &record.legacy.unit, LEGACY_PROGRAM]),
         config: ServiceConfig {
-            loaded: samples::config(&note.config),
-            origin: ConfigOrigin::Note,
-            text: note.config.clone(),
+            loaded: samples::config(&record.config),
+            origin: ConfigOrigin::Record,
+            text: record.config.clone(),
             changes: Vec::new(),
             member: None,
             warnings: Vec::new(),
         },
         owner: FileOwner { uid: 7, gid: 7 },
         drop_in: String::new(),
-        running_units: vec![note.legacy.unit.clone(), NETWORK.into()],
+        running_units: vec![record.legacy.unit.clone(), NETWORK.into()],
         is_service_up: false,
         process_with_program: None,
         rollback_problem: None,
@@ -55,7 +55,7 @@ fn untouched(note: &str) -> UpgradeFacts {
         data: Some(samples::data(Kind::Redb, &[1])),
         is_swapping: false,
         start: Some(StartFacts::default()),
-        note,
+        record,
     }
 }
 
@@ -63,11 +63,11 @@ fn untouched(note: &str) -> UpgradeFacts {
 fn resume(facts: &mut UpgradeFacts, files: &[&str]) {
     facts.stage = UpgradeStage::Unfinished;
     facts.config.origin = ConfigOrigin::InPlace;
-    facts.files = samples::files(&facts.note, &[&[CONFIG, CONFIG_ASIDE], files].concat());
+    facts.files = samples::files(&facts.record, &[&[CONFIG, CONFIG_ASIDE], files].concat());
 }
 
-fn plan(note: &str, change: Change) -> Result<Plan, CtlError> {
-    let mut facts = untouched(note);
+fn plan(record: &str, change: Change) -> Result<Plan, CtlError> {
+    let mut facts = untouched(record);
     change(&mut facts);
     super::plan::plan(facts, &HostFacts::default(), true)
 }
@@ -98,7 +98,7 @@ fn the_legacy_unit_is_guarded_from_before_its_stop_until_its_file_is_aside() {
 #[test]
 fn a_kept_unit_gets_a_drop_in_while_it_is_guarded_and_nothing_else() {
     let plan = plan("kv-upgraded", |facts| {
-        facts.note.kept_unit = Some(KeptUnit::default())
+        facts.record.kept_unit = Some(KeptUnit::default())
     })
     .unwrap();
     assert_steps(
@@ -181,7 +181,7 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
         ),
         (
             "cluster-upgraded-1",
-            |facts| facts.note.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
+            |facts| facts.record.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
             &[
                 "Stop",
                 "RemoveMember 1",
@@ -192,8 +192,8 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
             &[],
         ),
     ];
-    for (note, change, present, absent) in cases {
-        assert_order(&plan(note, change).unwrap(), present, absent);
+    for (record, change, present, absent) in cases {
+        assert_order(&plan(record, change).unwrap(), present, absent);
     }
 }
 
@@ -220,8 +220,8 @@ fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
             None,
         ),
     ];
-    for (note, change, last) in cases {
-        assert_undone_up_to(&plan(note, change).unwrap(), last);
+    for (record, change, last) in cases {
+        assert_undone_up_to(&plan(record, change).unwrap(), last);
     }
 }
 
@@ -249,7 +249,7 @@ fn the_started_node_must_serve_the_data_that_was_found() {
         (|facts| resume(facts, &[UNIT_ASIDE, ACCESS]), (None, true)),
         (|facts| facts.data.as_mut().unwrap().keys = 0, (None, false)),
         (
-            |facts| facts.note.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
+            |facts| facts.record.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
             (None, false),
         ),
     ];

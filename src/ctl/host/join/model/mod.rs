@@ -134,27 +134,27 @@ impl Operator {
         (*all.choose(&mut self.rng).unwrap()).clone()
     }
 
-    /// Repeats the command until it is not interrupted. The id that it has noted must stay.
+    /// Repeats the command until it is not interrupted. The id that it has recorded must stay.
     fn join(
         &mut self,
         machine: usize,
         file: &ClusterFile,
         request: JoinRequest,
     ) -> Result<(), Refusal> {
-        let mut noted_id = None;
+        let mut recorded_id = None;
         self.world.election = self.rng.random_range(0..60);
         let mut planned = self.world.plan_join(machine, file, request)?;
         while self.rng.random_bool(0.5) {
             let count = self.rng.random_range(0..planned.plan.steps.len());
             self.world.run(&planned, count, self.rng.random());
-            noted_id = noted_id.or(self.world.machines[machine]
+            recorded_id = recorded_id.or(self.world.machines[machine]
                 .unfinished
                 .as_ref()
                 .map(|it| it.id));
             planned = self.world.plan_join(machine, file, request).unwrap();
         }
         self.world.run(&planned, usize::MAX, false);
-        assert!(noted_id.is_none() || noted_id == self.world.machines[machine].id);
+        assert!(recorded_id.is_none() || recorded_id == self.world.machines[machine].id);
         Ok(())
     }
 

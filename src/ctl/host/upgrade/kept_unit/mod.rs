@@ -1,4 +1,4 @@
-//! `aspenctl upgrade --keep-unit`: the note of a node that stays in its own unit.
+//! `aspenctl upgrade --keep-unit`: the record of a node that stays in its own unit.
 //!
 //! - `program` finds the lines that have the unit run this release.
 //! - `variables` has this release read the legacy settings as the legacy release did.
@@ -20,10 +20,10 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::dialled;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::note::{KEPT_UNIT_VERSION, KeptUnit, UpgradeNote};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::ctl::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
 use crate::ctl::host::{drop_ins, read_text, service};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::{names, shell_quote};
@@ -35,18 +35,18 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     let owner = service::owner()?;
     set_up::require_ordinary(node)?;
     let (translation, mut warnings) = legacy_node::translate(node)?;
-    let mut note = legacy_node::first_note(node, &translation)?;
+    let mut record = legacy_node::first_record(node, &translation)?;
     let own_files = node
         .unit
         .files()
         .filter(|file| !drop_ins::is_generated(file));
     let settings = UnitSettings::read(own_files).located_at(node.unit.file.as_ref());
-    if let Some(reason) = problem_of_unit(node, &note, &settings) {
+    if let Some(reason) = problem_of_unit(node, &record, &settings) {
         return Err(Refusal::cannot_keep(&node.unit.name, &reason).into());
     }
     let program = Program::of(node, &settings)?;
     let kept = KeptUnit {
-        variables: variables::choose(&program.launch, &note)?,
+        variables: variables::choose(&program.launch, &record)?,
         lines: program.lines(&node.unit.name, &settings, &mut warnings)?,
         files_with_flag: files_with_flag(node, host)?,
     };
@@ -54,7 +54,7 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
         warnings.push(format!(
             "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
              you accept that: {} is set.",
-            note.listen,
+            record.listen,
             variables::INSECURE
         ));
     }
@@ -64,26 +64,26 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     {
         warnings.push("A hook asks for /node-info, which this release refuses. Change it to /health, or the start may fail.".to_owned());
     }
-    warnings.push(how_to_operate(node, &note, owner));
+    warnings.push(how_to_operate(node, &record, owner));
     let mut expected = vec![
-        NewSetting::number("node.id", note.node_id),
-        NewSetting::path("node.data_dir", &note.data_dir),
-        NewSetting::text("http.listen", &note.listen.to_string()),
+        NewSetting::number("node.id", record.node_id),
+        NewSetting::path("node.data_dir", &record.data_dir),
+        NewSetting::text("http.listen", &record.listen.to_string()),
     ];
     expected.extend_from_slice(&translation.others);
-    note.config = with_settings("", &expected)?;
-    note.legacy.program = program.path;
-    note.version = KEPT_UNIT_VERSION;
-    note.kept_unit = Some(kept);
-    Ok(NodeToUpgrade::new(node, note, translation, warnings))
+    record.config = with_settings("", &expected)?;
+    record.legacy.program = program.path;
+    record.version = KEPT_UNIT_VERSION;
+    record.kept_unit = Some(kept);
+    Ok(NodeToUpgrade::new(node, record, translation, warnings))
 }
 
 fn problem_of_unit(
     node: &FoundNode,
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
     settings: &UnitSettings,
 ) -> Option<String> {
-    if note.legacy.unit_file.is_none() {
+    if record.legacy.unit_file.is_none() {
         return Some("its file has been overwritten or removed".to_owned());
     }
     let guard = drop_ins::guard_file(&node.unit.name);
@@ -101,7 +101,7 @@ fn problem_of_unit(
             file.display()
         ));
     }
-    for setting in directives::sort(&node.unit.name, settings, note.listen.ip()).refused {
+    for setting in directives::sort(&node.unit.name, settings, record.listen.ip()).refused {
         // A process shows whether a mount concerns its data.
         let may_move_data = node.process.is_none() && setting.value.contains(':');
         if setting.name.starts_with("Root") || may_move_data {
@@ -144,9 +144,9 @@ fn files_with_flag(node: &FoundNode, host: &HostFacts) -> Result<Vec<PathBuf>, R
 }
 
 /// What the node does without, and the options that other commands need for it.
-fn how_to_operate(node: &FoundNode, note: &UpgradeNote, backup_user: FileOwner) -> String {
+fn how_to_operate(node: &FoundNode, record: &UpgradeRecord, backup_user: FileOwner) -> String {
     let unit = shell_quote::word(&node.unit.name);
-    let address = dialled(note.listen);
+    let address = dialled(record.listen);
     let mut aspenctl = format!("aspenctl --endpoint {address}");
     let has_own_network = node
         .process
@@ -168,7 +168,7 @@ fn how_to_operate(node: &FoundNode, note: &UpgradeNote, backup_user: FileOwner) 
         "In its own unit, the node does without the packaged sandbox, watchdog and log file, and you restart it \
          yourself after a package upgrade. {backups} Other commands need these options:\n    \
          {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit}; {}; systemctl start {unit}",
-        shell_quote::repair(&note.data_dir)
+        shell_quote::repair(&record.data_dir)
     )
 }
 
@@ -184,11 +184,11 @@ fn address_of_nightly_backup(user: FileOwner) -> Option<SocketAddr> {
 
 /// The settings that the checks expect of the node. Its own files may exist only while its unit runs.
 pub(super) fn expected_config(
-    note: &mut UpgradeNote,
+    record: &mut UpgradeRecord,
     is_live: bool,
 ) -> Result<ServiceConfig, CtlError> {
     let mut launch = Launch::default();
-    if let Some(kept) = &mut note.kept_unit {
+    if let Some(kept) = &mut record.kept_unit {
         if is_live {
             kept.variables
                 .insert("ASPEN_MIGRATION__MODE".into(), "live".into());
@@ -196,9 +196,9 @@ pub(super) fn expected_config(
         launch.variables.clone_from(&kept.variables);
     }
     Ok(ServiceConfig {
-        loaded: launch.load(Some((Path::new(NO_FILE), &note.config)))?.0,
+        loaded: launch.load(Some((Path::new(NO_FILE), &record.config)))?.0,
         origin: ConfigOrigin::InPlace,
-        text: note.config.clone(),
+        text: record.config.clone(),
         changes: Vec::new(),
         member: None,
         warnings: Vec::new(),

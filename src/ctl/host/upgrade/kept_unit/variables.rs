@@ -8,9 +8,9 @@ use crate::config::ConfigError;
 use crate::config::launch::Launch;
 use crate::config::settings::Backend;
 use crate::config::translate::Translation;
-use crate::ctl::host::note::UpgradeNote;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::upgrade::to_sqlite::choose_sqlite;
+use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable;
 
 pub(super) const INSECURE: &str = "ASPEN_HTTP__INSECURE";
@@ -31,12 +31,15 @@ pub(super) fn unknown(launch: &Launch) -> Vec<String> {
 /// As few as possible, because each would silently override a later change of the operator's settings.
 pub(super) fn choose(
     launch: &Launch,
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
 ) -> Result<BTreeMap<String, String>, Refusal> {
     let optional = [
-        ("ASPEN_NODE__ID", note.node_id.to_string()),
-        ("ASPEN_NODE__DATA_DIR", note.data_dir.display().to_string()),
-        ("ASPEN_HTTP__LISTEN", note.listen.to_string()),
+        ("ASPEN_NODE__ID", record.node_id.to_string()),
+        (
+            "ASPEN_NODE__DATA_DIR",
+            record.data_dir.display().to_string(),
+        ),
+        ("ASPEN_HTTP__LISTEN", record.listen.to_string()),
         (INSECURE, "true".to_owned()),
     ];
     let mut chosen = BTreeMap::from(
@@ -48,15 +51,15 @@ pub(super) fn choose(
     for name in ["ASPEN_STORAGE_BACKEND", "ASPEN_CLUSTER__STORAGE_BACKEND"] {
         chosen.insert(name.to_owned(), "sqlite".to_owned());
     }
-    if note.legacy.config_file.is_none() {
+    if record.legacy.config_file.is_none() {
         // The default file is the packaged service's.
         chosen.insert("ASPEN_CONFIG".to_owned(), NO_FILE.to_owned());
     }
-    require_same_node(launch, &chosen, note)?;
+    require_same_node(launch, &chosen, record)?;
     for (name, _) in optional {
         let mut fewer = chosen.clone();
         fewer.remove(name);
-        if require_same_node(launch, &fewer, note).is_ok() {
+        if require_same_node(launch, &fewer, record).is_ok() {
             chosen = fewer;
         }
     }
@@ -66,9 +69,9 @@ pub(super) fn choose(
 fn require_same_node(
     launch: &Launch,
     more: &BTreeMap<String, String>,
-    note: &UpgradeNote,
+    record: &UpgradeRecord,
 ) -> Result<(), Refusal> {
-    let unit = &note.legacy.unit;
+    let unit = &record.legacy.unit;
     let mut launch = launch.clone();
     choose_sqlite(&mut launch);
     launch.variables.extend(more.clone());
@@ -79,9 +82,9 @@ fn require_same_node(
         return Err(Refusal::settings(unit, &ConfigError::Invalid(conflicts)));
     }
     let settings = &loaded.settings;
-    if settings.node.id != note.node_id
-        || !durable::is_same_dir(&settings.node.data_dir, &note.data_dir)
-        || settings.http.listen != note.listen
+    if settings.node.id != record.node_id
+        || !durable::is_same_dir(&settings.node.data_dir, &record.data_dir)
+        || settings.http.listen != record.listen
         || settings.cluster.storage_backend != Backend::Sqlite
     {
         let reason = "its flags name another ID, directory, address or backend than the node has. Correct them";
@@ -119,11 +122,11 @@ mod tests {
             };
             let legacy = Translation::of(&launch).unwrap();
             std::fs::create_dir_all(&legacy.data_dir).unwrap();
-            let mut note = samples::note("kv-upgraded");
-            note.data_dir = legacy.data_dir;
-            note.listen = legacy.listen;
-            note.legacy.config_file = legacy.file;
-            let names = choose(&launch, &note).unwrap().into_keys();
+            let mut record = samples::record("kv-upgraded");
+            record.data_dir = legacy.data_dir;
+            record.listen = legacy.listen;
+            record.legacy.config_file = legacy.file;
+            let names = choose(&launch, &record).unwrap().into_keys();
             assert_eq!(
                 String::from_iter(names.filter(|name| !name.ends_with("BACKEND"))),
                 expected

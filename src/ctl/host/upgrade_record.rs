@@ -1,11 +1,11 @@
-//! What an upgrade notes of the legacy node that it replaces, before its first change.
+//! What an upgrade records of the legacy node that it replaces, before its first change.
 //!
 //! It holds only what cannot be read from the machine once that node is stopped and its unit is set
 //! aside. Root acts on it, so it does not lie in `/etc/aspen`, which the node's user may write to.
 //!
-//! The types below are the format of the note (docs/internals/formats.md), and the tests pin it. The
+//! The types below are the format of the record (docs/internals/formats.md), and the tests pin it. The
 //! previous release must read what this one writes, so no field is renamed or removed. A new field has a
-//! default, which also stands for a note that the previous release has written again without it.
+//! default, which also stands for a record that the previous release has written again without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,24 +26,24 @@ use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::{parent, with_suffix};
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
-/// See [`UpgradeNote::service_suffix`].
+/// See [`UpgradeRecord::service_suffix`].
 pub(super) const SERVICE_SUFFIX: &str = ".upgrade-of-";
 /// It holds a configuration file and a unit's variables.
 const MAX_BYTES: u64 = 8 << 20;
 /// It rises only with a change that an earlier release must not act on.
 pub(super) const FORMAT_VERSION: u32 = 1;
-/// The version of a note with a [`KeptUnit`]. Release 0.6.0 would roll back the packaged service instead.
+/// The version of a record with a [`KeptUnit`]. Release 0.6.0 would roll back the packaged service instead.
 pub(super) const KEPT_UNIT_VERSION: u32 = 2;
 
 /// A legacy node, and the packaged service that takes its place.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct UpgradeNote {
+pub(super) struct UpgradeRecord {
     /// See [`FORMAT_VERSION`]. Release 0.5.0 writes none.
     #[serde(default = "first_version")]
     pub(super) version: u32,
     /// Whether the upgrade has ended, and no rollback has begun.
     pub(super) is_complete: bool,
-    /// When it was noted, in a form for file names.
+    /// When it was recorded, in a form for file names.
     pub(super) stamp: String,
     pub(super) legacy: LegacyNode,
     pub(super) service: PackagedService,
@@ -63,7 +63,7 @@ pub(super) struct UpgradeNote {
     /// The files whose names the service needs.
     pub(super) displaced: Vec<DisplacedFile>,
     /// `None` unless it is upgraded with a cluster file.
-    pub(super) member: Option<MemberNote>,
+    pub(super) member: Option<MemberRecord>,
     /// With it, the node stays in the legacy unit. `service` means nothing then, and `config` is never
     /// written: it tells the checks what to expect.
     #[serde(default)]
@@ -84,27 +84,27 @@ fn first_version() -> u32 {
     1
 }
 
-/// A note that is corrupt, or of a later release.
+/// A record that is corrupt, or of a later release.
 #[derive(Clone, Debug)]
-pub(super) struct UnreadableNote {
+pub(super) struct UnreadableRecord {
     /// The name of the file tells it.
     pub(super) legacy_unit: String,
     pub(super) file: PathBuf,
     pub(super) reason: String,
 }
 
-impl UnreadableNote {
+impl UnreadableRecord {
     pub(super) fn refusal(&self) -> Refusal {
-        Refusal::UnreadableNote {
+        Refusal::UnreadableRecord {
             file: self.file.clone(),
             reason: self.reason.clone(),
         }
     }
 }
 
-/// What is noted of a member of a cluster.
+/// What is recorded of a member of a cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct MemberNote {
+pub(super) struct MemberRecord {
     /// The text of the cluster file, with the port of every API.
     pub(super) file: String,
     /// Its role, until a member that has lost writes has joined again.
@@ -169,12 +169,12 @@ impl DisplacedFile {
     }
 }
 
-impl UpgradeNote {
+impl UpgradeRecord {
     /// Those of this machine that were not rolled back.
-    pub(super) fn read_all() -> (Vec<Self>, Vec<UnreadableNote>) {
+    pub(super) fn read_all() -> (Vec<Self>, Vec<UnreadableRecord>) {
         let mut names = durable::list(Path::new(DIRECTORY)).unwrap_or_default();
         names.sort();
-        let mut notes = Vec::new();
+        let mut records = Vec::new();
         let mut unreadable = Vec::new();
         for name in names.iter().filter_map(|name| name.to_str()) {
             let Some(unit) = name.strip_suffix(".service.json") else {
@@ -184,15 +184,15 @@ impl UpgradeNote {
             let bytes = durable::read_regular_following_links(&file, MAX_BYTES);
             let bytes = bytes.map_err(|error| error.to_string());
             match bytes.and_then(|bytes| Self::parse(&bytes)) {
-                Ok(note) => notes.push(note),
-                Err(reason) => unreadable.push(UnreadableNote {
+                Ok(record) => records.push(record),
+                Err(reason) => unreadable.push(UnreadableRecord {
                     legacy_unit: format!("{unit}.service"),
                     file,
                     reason,
                 }),
             }
         }
-        (notes, unreadable)
+        (records, unreadable)
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
@@ -228,7 +228,7 @@ impl UpgradeNote {
         self.member.as_ref().is_some_and(|it| it.has_shared_files)
     }
 
-    /// See [`MemberNote::awaited`].
+    /// See [`MemberRecord::awaited`].
     pub(super) fn awaited_members(&self) -> BTreeSet<u64> {
         let awaited = self.member.as_ref().map(|it| it.awaited.clone());
         awaited.unwrap_or_default()
@@ -332,13 +332,13 @@ mod tests {
     }
 
     #[test]
-    fn a_note_of_a_release_is_read_and_written_again_with_all_its_fields() {
+    fn a_record_of_a_release_is_read_and_written_again_with_all_its_fields() {
         for release in common::fixture::RELEASES_WITH_MACHINES {
-            assert_notes_keep_their_fields(release);
+            assert_records_keep_their_fields(release);
         }
     }
 
-    fn assert_notes_keep_their_fields(release: &str) {
+    fn assert_records_keep_their_fields(release: &str) {
         let dir = common::paths::repository().join(format!("tests/fixtures/{release}/machines"));
         let mut names = common::listing(&dir);
         names.retain(|name| name.ends_with(".note.json"));
@@ -346,22 +346,22 @@ mod tests {
         assert_eq!(names.len(), 20 + usize::from(has_kept_unit));
         for name in names {
             let bytes = std::fs::read(dir.join(&name)).unwrap();
-            let note = UpgradeNote::parse(&bytes).unwrap();
-            assert_eq!(note.version, if name.starts_with("kept") { 2 } else { 1 });
-            assert_eq!(note.is_complete, name.contains("-upgraded"), "{name}");
-            assert_eq!(note.cluster_file().is_some(), name.starts_with("cluster"));
-            let written = serde_json::to_value(&note).unwrap();
+            let record = UpgradeRecord::parse(&bytes).unwrap();
+            assert_eq!(record.version, if name.starts_with("kept") { 2 } else { 1 });
+            assert_eq!(record.is_complete, name.contains("-upgraded"), "{name}");
+            assert_eq!(record.cluster_file().is_some(), name.starts_with("cluster"));
+            let written = serde_json::to_value(&record).unwrap();
             let released = serde_json::from_slice(&bytes).unwrap();
             assert!(has_all(&written, &released), "{name}: {written}");
         }
     }
 
     #[test]
-    fn a_note_of_a_later_format_is_not_called_corrupt() {
-        let reason = UpgradeNote::parse(br#"{"version": 3}"#).unwrap_err();
+    fn a_record_of_a_later_format_is_not_called_corrupt() {
+        let reason = UpgradeRecord::parse(br#"{"version": 3}"#).unwrap_err();
         assert!(reason.contains("later release"), "{reason}");
         for bytes in ["", "[]", r#"{"version": 1}"#, r#"{"version": "2"}"#] {
-            let reason = UpgradeNote::parse(bytes.as_bytes()).unwrap_err();
+            let reason = UpgradeRecord::parse(bytes.as_bytes()).unwrap_err();
             assert!(!reason.contains("later release"), "{reason}");
         }
     }
