@@ -205,7 +205,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When any step fails. The call can then be repeated.
-    pub(crate) fn give_way_to(
+    pub(crate) fn replace_with_original(
         &self,
         path: &Path,
         original: &Path,

@@ -32,19 +32,19 @@ pub(crate) fn read(text: &str) -> InputPath {
     if meant.as_os_str() != text && holds_something(Path::new(text)) {
         return InputPath::InUse(text.into(), format!("probably means {meant:?}"));
     }
-    match flaw(inside).filter(|_| !inside.is_empty()) {
+    match defect(inside).filter(|_| !inside.is_empty()) {
         None if inside.is_empty() => InputPath::Unclear(ParseError::Invalid),
         None if meant.starts_with("~") => {
             InputPath::Unclear(ParseError::because("begins with ~, but $HOME is not set"))
         }
         None => InputPath::Meant(meant),
-        Some(cause) if flaw(&part_to_create(&meant)).is_none() => InputPath::InUse(meant, cause),
+        Some(cause) if defect(&part_to_create(&meant)).is_none() => InputPath::InUse(meant, cause),
         Some(cause) => InputPath::Unclear(ParseError::Because(cause)),
     }
 }
 
 /// Why `text` does not look like a path.
-fn flaw(text: &str) -> Option<String> {
+fn defect(text: &str) -> Option<String> {
     if let Err(ParseError::Because(invisible)) = words::visible(text) {
         return Some(invisible);
     }

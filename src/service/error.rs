@@ -9,7 +9,7 @@ use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::http::TlsError;
 use crate::migration::MigrationError;
-use crate::migration::planner::messages::{self, Explained};
+use crate::migration::planner::messages::{self, ExplainedError};
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::system_resources::TooFewFiles;
 use crate::os::threads::NoThread;
@@ -64,7 +64,7 @@ pub(super) enum NodeError {
     },
     /// A preflight error in the plan of the start.
     #[error(transparent)]
-    Preflight(#[from] Explained),
+    Preflight(#[from] ExplainedError),
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("{}", numbered(.0))]

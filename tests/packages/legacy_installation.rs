@@ -12,7 +12,7 @@ use crate::packages::artifacts::Kind;
 use crate::packages::host::{HEALTH, Host};
 use crate::packages::quick_starts::put_package;
 
-const BY_HAND: &str = include_str!("../../docs/migrate/manual.md");
+const MANUAL_STEPS: &str = include_str!("../../docs/migrate/manual.md");
 const CLONE: &str = "/root/aspen";
 const DATA: &str = "/var/lib/aspen/data/node-1";
 const UNIT: &str = "/etc/systemd/system/aspen-node.service";
@@ -67,13 +67,13 @@ fn follow(host: &Host, dir: &str, commands: &[&str]) {
 }
 
 fn migrate(host: &Host) {
-    follow(host, CLONE, &steps(BY_HAND, "Migrating, step by step"));
+    follow(host, CLONE, &steps(MANUAL_STEPS, "Migrating, step by step"));
 }
 
 /// The three stages of a rollback, with the second one under this heading.
 fn roll_back(host: &Host, conversion: &str) {
     for stage in ["Stopping the node", conversion, "Starting the legacy node"] {
-        follow(host, DATA, &steps(BY_HAND, stage));
+        follow(host, DATA, &steps(MANUAL_STEPS, stage));
     }
 }
 
@@ -151,11 +151,11 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
     };
     migrate(&host);
     host.ok("aspenctl put later kept");
-    let by_conversion = steps(BY_HAND, "Going back to redb on this release");
+    let by_conversion = steps(MANUAL_STEPS, "Going back to redb on this release");
     let mut from_backup = by_conversion.clone();
     from_backup[1] = COPY_BACKUP;
     let forward = vec![
-        steps(BY_HAND, "Migrating, step by step")[4],
+        steps(MANUAL_STEPS, "Migrating, step by step")[4],
         "systemctl restart aspen-node",
     ];
     for back in [from_backup, by_conversion] {

@@ -74,7 +74,7 @@ pub(super) fn backend_in(text: &str) -> Option<(Backend, usize)> {
 
 /// The setting that an operator should write in place of the one in `text`, with the key as it is
 /// written there. It never holds more of that line, which may have a secret.
-pub(super) fn by_hand(text: &str, migrated: &Migrated) -> String {
+pub(super) fn manual_hint(text: &str, migrated: &Migrated) -> String {
     let text = text.trim_start_matches('\u{feff}');
     let line = backend_in(text).and_then(|(_, line)| text.lines().nth(line - 1));
     let key = line.and_then(|line| Some(line.split_once('=')?.0.trim()));

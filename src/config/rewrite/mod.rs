@@ -169,7 +169,7 @@ pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutco
     }
     rewritten.map_err(|failure| RewriteError {
         path: path.to_owned(),
-        by_hand: edit::by_hand(&text_of(path), migrated),
+        by_hand: edit::manual_hint(&text_of(path), migrated),
         failure,
     })
 }
@@ -220,7 +220,7 @@ fn rewrite(
     }
     let put_original_back = || {
         let (stand_in, bytes) = read(&path)?;
-        let put_back = stand_in.give_way_to(&path, &original, &bytes);
+        let put_back = stand_in.replace_with_original(&path, &original, &bytes);
         put_back.map_err(replace_error)
     };
     if durable::exists(&original) {

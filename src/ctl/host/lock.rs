@@ -68,18 +68,18 @@ fn take(
     let path = Path::new(path);
     let file = durable::open_to_append(path, durable::FILE_MODE);
     let file = file.map_err(CtlError::file("open", path))?;
-    let mut has_told = false;
+    let mut has_reported = false;
     while lock(&file).is_err() {
         // `--via` starts the members of one host together, so its commands wait for their turn.
         if !output::is_report() {
             return Err(Refusal::Busy.into());
         }
-        if !has_told {
+        if !has_reported {
             output::progress(&format!(
                 "Waiting for another aspenctl, which holds {}",
                 path.display()
             ));
-            has_told = true;
+            has_reported = true;
         }
         sleep(PAUSE);
         if wait::is_abandoned() {

@@ -7,7 +7,7 @@ use crate::config::ConfigError;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
-const BY_HAND: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
+const MANUAL_STEPS: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
 /// The response to whatever the packaged unit cannot take over.
 const KEEP_UNIT: &str =
     "A single node can stay in its own unit instead: aspenctl upgrade --keep-unit";
@@ -24,20 +24,20 @@ pub(in crate::ctl) enum Refusal {
          /usr/share/doc/aspen/docs/operate/without-systemd.md"
     )]
     NoSystemd,
-    #[error("the package aspen is not installed. Install it, or see {BY_HAND}")]
+    #[error("the package aspen is not installed. Install it, or see {MANUAL_STEPS}")]
     NoPackage,
     #[error("another aspenctl is changing this machine; wait until it has ended")]
     Busy,
     #[error(
         "no legacy node was found: no process has a legacy node's files open, and no unit leads to \
-         any. Do not start the legacy node for that. Name its unit with --unit, or see {BY_HAND}"
+         any. Do not start the legacy node for that. Name its unit with --unit, or see {MANUAL_STEPS}"
     )]
     NoNode,
     #[error("there is no unit {0}; systemctl list-units --all --type=service lists them")]
     NoSuchUnit(String),
     #[error(
         "{unit} does not lead to a legacy node's data{}. Do not start the legacy node to find out; \
-         see {BY_HAND}",
+         see {MANUAL_STEPS}",
         looked_in.as_ref().map(|dir| format!(": there is none in {}", dir.display())).unwrap_or_default()
     )]
     NoNodeInUnit {
@@ -54,7 +54,7 @@ pub(in crate::ctl) enum Refusal {
     },
     #[error(
         "the legacy node on {} (process {pid}) has no systemd service of its own, so this command \
-         could not keep it from starting again. See {BY_HAND}",
+         could not keep it from starting again. See {MANUAL_STEPS}",
         data_dir.display()
     )]
     Unsupervised { pid: i32, data_dir: PathBuf },
@@ -67,7 +67,7 @@ pub(in crate::ctl) enum Refusal {
     #[error("the settings of {unit} cannot be used: {reason}")]
     Settings { unit: String, reason: String },
     #[error(
-        "the path {0:?} has a character that a unit cannot hold. Move the data, or see {BY_HAND}"
+        "the path {0:?} has a character that a unit cannot hold. Move the data, or see {MANUAL_STEPS}"
     )]
     UnusablePath(PathBuf),
     #[error("systemd could not start {unit}: {reason}")]
@@ -80,7 +80,7 @@ pub(in crate::ctl) enum Refusal {
     #[error(
         "{unit} sees another directory as {} than the rest of the machine does. Mount its data there \
          for all, with mount --bind and in /etc/fstab, and remove the setting that does so from its \
-         unit. --keep-unit needs that too. Do not restart the node for it. Or see {BY_HAND}",
+         unit. --keep-unit needs that too. Do not restart the node for it. Or see {MANUAL_STEPS}",
         data_dir.display()
     )]
     OwnViewOfData { unit: String, data_dir: PathBuf },
@@ -92,7 +92,7 @@ pub(in crate::ctl) enum Refusal {
          \n    ln -s ../{0} /etc/systemd/system/multi-user.target.wants/"
     )]
     TransientUnit(String),
-    #[error("--keep-unit does not work for {unit}: {reason}. See {BY_HAND}")]
+    #[error("--keep-unit does not work for {unit}: {reason}. See {MANUAL_STEPS}")]
     CannotKeepUnit { unit: String, reason: String },
     #[error(
         "{unit} was upgraded with --keep-unit, and this command manages only the packaged service. For a \
@@ -132,7 +132,7 @@ pub(in crate::ctl) enum Refusal {
     MembersNotListed(usize),
     #[error(
         "this node is one of {0} members of a cluster, but it was upgraded alone. Remove the others \
-         with aspenctl members remove, or see {BY_HAND}"
+         with aspenctl members remove, or see {MANUAL_STEPS}"
     )]
     RollbackOfMember(usize),
     #[error("the cluster file {} cannot be used: {reason}", path.display())]
@@ -177,7 +177,7 @@ pub(in crate::ctl) enum Refusal {
     MemberMigrates,
     #[error(
         "the cluster has the members {present:?} now, but the legacy nodes are {former:?}. Each machine \
-         of the upgrade must have one member, and no other machine may. See {BY_HAND}"
+         of the upgrade must have one member, and no other machine may. See {MANUAL_STEPS}"
     )]
     MembersChanged { present: Vec<u64>, former: Vec<u64> },
     #[error("{0} is a legacy node, or its upgrade is unfinished. Run aspenctl upgrade")]
@@ -295,20 +295,20 @@ pub(in crate::ctl) enum Refusal {
     Start { reason: String, exit: Exit },
     #[error(
         "aspenctl upgrade has replaced no legacy node on this machine, so there is no unit to go back \
-         to. See {BY_HAND}"
+         to. See {MANUAL_STEPS}"
     )]
     NoUpgrade,
     #[error(
         "the note of an upgrade, {}, cannot be read: {reason}. Restore it from a backup of /etc, or see \
-         {BY_HAND}",
+         {MANUAL_STEPS}",
         file.display()
     )]
     UnreadableRecord { file: PathBuf, reason: String },
-    #[error("the legacy node needs {}, which is gone. Put it back, or see {BY_HAND}", .0.display())]
+    #[error("the legacy node needs {}, which is gone. Put it back, or see {MANUAL_STEPS}", .0.display())]
     LegacyFileGone(PathBuf),
     #[error(
         "the package has overwritten the legacy node's {0}, so this command cannot bring that node \
-         back. See {BY_HAND}"
+         back. See {MANUAL_STEPS}"
     )]
     Overwritten(&'static str),
     #[error(
@@ -324,7 +324,7 @@ pub(in crate::ctl) enum Refusal {
     },
     #[error(
         "the data is in {}, but the legacy node would look for it in {}. Move it there, or correct \
-         the legacy node's settings, or see {BY_HAND}",
+         the legacy node's settings, or see {MANUAL_STEPS}",
         present.display(),
         former.display()
     )]

@@ -218,7 +218,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> Stri
         None if !unit.has_ended() => unit.status_text.clone(),
         None if unit.active_state == "inactive" => String::new(),
         // A unit of the operator's may not take the node's status line.
-        None if has_refused_data(unit) && !unit.reports_readiness => unit.last_words(),
+        None if has_refused_data(unit) && !unit.reports_readiness => unit.recent_journal_lines(),
         // The node was killed, or never ran. What it has said last is no reason.
         None => unit.failure_messages().unwrap_or_default(),
     };

@@ -30,7 +30,7 @@ pub(super) fn wait_for<T>(
     mut attempt: impl FnMut() -> Result<T, CtlError>,
 ) -> Result<T, CtlError> {
     let began = Instant::now();
-    let mut has_told = false;
+    let mut has_reported = false;
     loop {
         let error = match attempt() {
             Ok(value) => return Ok(value),
@@ -44,9 +44,9 @@ pub(super) fn wait_for<T>(
         if !(may_pass || is_conflict) || began.elapsed() > limit {
             return Err(error);
         }
-        if !has_told && began.elapsed() > NOTICE_DELAY {
+        if !has_reported && began.elapsed() > NOTICE_DELAY {
             output::progress(&format!("Waiting for {what}. So far: {error}"));
-            has_told = true;
+            has_reported = true;
         }
         sleep(PAUSE);
         if is_abandoned() {

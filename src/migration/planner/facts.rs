@@ -40,7 +40,7 @@ pub(super) struct DirectoryFacts {
     pub(super) has_start_empty: bool,
     pub(super) live_migration: Option<UnfinishedLiveMigration>,
     /// `None` if there is a state machine, or a part of one.
-    pub(super) without_state: Option<WithoutState>,
+    pub(super) without_state: Option<MissingStateFacts>,
     /// Empty for a node that has data: its start must not depend on the disk of its backups.
     pub(super) host: HostEvidence,
 }
@@ -53,7 +53,7 @@ pub(super) struct UnfinishedLiveMigration {
 }
 
 /// What there is in place of a state machine.
-pub(super) struct WithoutState {
+pub(super) struct MissingStateFacts {
     /// With an absolute path, since messages must be true in any working directory.
     pub(super) dir: DataDir,
     pub(super) has_log_wal: bool,
@@ -128,7 +128,7 @@ impl DirectoryFacts {
         if !has_state(dir, backend) {
             let also_meant = also_meant(dir, config);
             let dir = dir.absolute();
-            facts.without_state = Some(WithoutState {
+            facts.without_state = Some(MissingStateFacts {
                 has_log_wal: durable::exists(&names::raft_log_wal(&dir.raft_log())),
                 prior_data: PriorData::around(&dir, config.settings.node.id, &also_meant),
                 sibling_dirs: PriorData::sibling_dirs(dir.path()),

@@ -20,7 +20,7 @@
 use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
-use super::facts::{DirectoryFacts, WithoutState};
+use super::facts::{DirectoryFacts, MissingStateFacts};
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
 use super::plan::{InitialState, StartPlan, StartWarning};
@@ -46,7 +46,7 @@ impl NodeChecks<'_> {
     /// How a node without a state machine begins: the table above.
     pub(super) fn initial_state(
         &self,
-        around: WithoutState,
+        around: MissingStateFacts,
     ) -> Result<InitialState, PreflightError> {
         let backend = self.request.backend;
         let state = match backend {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::log_consistency::LogAndState;
 use super::members::{check_initial, check_owner};
-use super::messages::{self, Explained};
+use super::messages::{self, ExplainedError};
 use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use crate::config::settings::Backend;
@@ -37,7 +37,7 @@ fn files(dir: &Path) -> NodeFiles {
     }
 }
 
-fn explained(error: PreflightError, node: &ConfiguredNode) -> Explained {
+fn explained(error: PreflightError, node: &ConfiguredNode) -> ExplainedError {
     messages::explain(error, &DataDir::new("data"), node)
 }
 
@@ -46,7 +46,7 @@ fn checked(
     purged: Option<LogId>,
     last: Option<LogId>,
     at_applied: Option<LogId>,
-) -> Result<(), Explained> {
+) -> Result<(), ExplainedError> {
     let compared = LogAndState {
         applied,
         purged,
@@ -80,7 +80,7 @@ fn a_log_that_reaches_from_before_to_behind_the_state_machine_fits() {
 
 #[test]
 fn corruption_is_reported_with_both_positions() {
-    let says = |result: Result<(), Explained>, parts: &[&str]| {
+    let says = |result: Result<(), ExplainedError>, parts: &[&str]| {
         let error = result.unwrap_err();
         assert_eq!(error.exit, Exit::Data);
         let text = error.to_string();

@@ -34,7 +34,7 @@ const STOPPED_AT: &str = "stopped_at";
 #[derive(Default)]
 pub(crate) struct CorruptionState {
     now: watch::Sender<Option<Damage>>,
-    start: OnceLock<AtStart>,
+    start: OnceLock<StartFindings>,
     /// Whether the cluster has no other member.
     is_alone: AtomicBool,
     history: Mutex<DamageHistory>,
@@ -43,7 +43,7 @@ pub(crate) struct CorruptionState {
 }
 
 /// What the start has found.
-struct AtStart {
+struct StartFindings {
     log: Log,
     repair_command: String,
     backups: Arc<BackupReach>,
@@ -65,7 +65,7 @@ impl CorruptionState {
         self.set_alone(is_alone);
         *self.history.lock() = history::load(log)?;
         let stopped_at = stored_index(log.meta(STOPPED_AT)?.as_deref());
-        self.start.get_or_init(|| AtStart {
+        self.start.get_or_init(|| StartFindings {
             log: log.clone(),
             repair_command: shell_quote::repair(dir.path()),
             backups: Arc::clone(backups),
@@ -181,7 +181,7 @@ impl CorruptionState {
     /// The entries after `applied` are skipped from now on, because of `cause`.
     pub(crate) fn stop_applying(&self, applied: Option<LogId>, cause: String) {
         let index = applied.map(|id| id.index);
-        let has_all_confirmed = |start: &AtStart| {
+        let has_all_confirmed = |start: &StartFindings| {
             index >= start.last_index || index.is_some() && index == start.stopped_at
         };
         let lacks_writes = !self.is_alone() || !self.start.get().is_some_and(has_all_confirmed);

@@ -31,15 +31,15 @@ impl HttpAddresses {
     }
 
     /// The address as node `id` tells it. The host may be a wildcard.
-    pub(crate) fn told(&self, id: u64) -> Option<String> {
+    pub(crate) fn advertised(&self, id: u64) -> Option<String> {
         self.0.lock().get(&id).cloned()
     }
 
     /// Where clients reach node `id`, which other nodes reach at `peer`.
     pub(crate) fn of(&self, id: u64, peer: &str) -> Option<String> {
-        let told = self.told(id)?;
-        let Ok(listen) = told.parse::<SocketAddr>() else {
-            return Some(told);
+        let advertised = self.advertised(id)?;
+        let Ok(listen) = advertised.parse::<SocketAddr>() else {
+            return Some(advertised);
         };
         let (host, _) = peer.rsplit_once(':')?;
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
@@ -49,7 +49,7 @@ impl HttpAddresses {
             ip if ip.is_unspecified() => Some(format!("{host}:{}", listen.port())),
             // On any other machine, this address leads to the wrong node.
             ip if is_loopback(ip) && !is_local => None,
-            _ => Some(told),
+            _ => Some(advertised),
         }
     }
 }

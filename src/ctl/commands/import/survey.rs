@@ -12,7 +12,7 @@ use super::rows::{ImportFormat, ImportRow, RowPlace};
 
 /// What some keys or values look like. Empty ones are not counted.
 #[derive(Default)]
-struct Looks {
+struct ValueShapes {
     count: u64,
     /// The first one that is not base64.
     plain: Option<RowPlace>,
@@ -23,7 +23,7 @@ struct Looks {
     has_long_readable: bool,
 }
 
-impl Looks {
+impl ValueShapes {
     fn add(&mut self, field: Option<&Value>, place: RowPlace) {
         let Some(text) = field.and_then(Value::as_str).filter(|it| !it.is_empty()) else {
             return;
@@ -61,9 +61,9 @@ pub(super) struct RowSurvey {
     /// The system whose fields the first such row has.
     origin: Option<ImportFormat>,
     /// The keys and the values that are base64 if their fields tell the truth.
-    marked: [Looks; 2],
+    marked: [ValueShapes; 2],
     /// The keys and values of the other rows.
-    unmarked: [Looks; 2],
+    unmarked: [ValueShapes; 2],
     has_value: bool,
     has_array: bool,
     has_tuple: bool,
@@ -144,7 +144,7 @@ impl RowSurvey {
     }
 
     fn verdict_on_unmarked(&self) -> Result<ImportVerdict, String> {
-        let note = match self.unmarked.each_ref().map(Looks::are_encoded_texts) {
+        let note = match self.unmarked.each_ref().map(ValueShapes::are_encoded_texts) {
             _ if self.has_tuple && self.rows == 1 && !self.has_array => {
                 return Err(
                     "holds two strings, which may be two keys, as from Consul's ?keys; \

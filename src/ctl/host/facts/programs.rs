@@ -31,7 +31,7 @@ pub(in crate::ctl::host) fn is_packaged_node(program: &Path) -> bool {
 }
 
 /// The paths at which a program could hide a packaged one: for systemd, or for the operator's shell.
-pub(in crate::ctl::host) fn hiding_places() -> Vec<PathBuf> {
+pub(in crate::ctl::host) fn shadowing_paths() -> Vec<PathBuf> {
     let packaged = durable::parent(Path::new(NODE_PROGRAM));
     let own_path = std::env::var("PATH").unwrap_or_default();
     let mut places = Vec::new();

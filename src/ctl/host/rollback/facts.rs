@@ -32,7 +32,7 @@ pub(super) struct RollbackFacts {
     pub(super) record: UpgradeRecord,
     pub(super) files: FileListing,
     /// The paths at which a legacy program hides a packaged one.
-    pub(super) hiding_places: Vec<PathBuf>,
+    pub(super) shadowing_paths: Vec<PathBuf>,
     /// Whether the package has the path of the legacy program.
     pub(super) is_program_overwritten: bool,
     /// The files that must be edited, because they would override the backend that a drop-in chooses.
@@ -81,12 +81,12 @@ impl RollbackFacts {
     }
 
     pub(super) fn read_files(record: &UpgradeRecord, host: &HostFacts) -> Self {
-        let hiding_places = programs::hiding_places();
+        let shadowing_paths = programs::shadowing_paths();
         let service = host.node(&record.new_unit());
         Self {
             record: record.clone(),
-            files: FileListing::read(record.directories(&hiding_places)),
-            hiding_places,
+            files: FileListing::read(record.directories(&shadowing_paths)),
+            shadowing_paths,
             is_program_overwritten: programs::is_packaged_node(&record.legacy.program),
             files_that_choose_redb: Vec::new(),
             data: DataState::InUseByLegacyNode,

@@ -125,7 +125,7 @@ fn describe(record: &UpgradeRecord, host: &HostFacts) -> Plan {
 }
 
 fn put_programs_back(plan: &mut Plan, facts: &RollbackFacts) {
-    let mut places = facts.hiding_places.clone();
+    let mut places = facts.shadowing_paths.clone();
     places.extend(SHARED_NAMES.map(|name| facts.record.legacy.program.with_file_name(name)));
     places.sort();
     places.dedup();

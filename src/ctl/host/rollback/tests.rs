@@ -45,7 +45,7 @@ fn upgraded(record: &str) -> RollbackFacts {
     let record = samples::record(record);
     RollbackFacts {
         files: samples::files(&record, &UPGRADED),
-        hiding_places: vec![LEGACY_PROGRAM.into()],
+        shadowing_paths: vec![LEGACY_PROGRAM.into()],
         is_program_overwritten: false,
         is_service_up: true,
         patience: std::time::Duration::ZERO,

@@ -149,7 +149,7 @@ impl Exchange<'_> {
 
     fn repeat(&self, attempt: impl Fn() -> Result<Attempt, CtlError>) -> Result<(), CtlError> {
         let mut heard_at = Instant::now();
-        let mut has_told = false;
+        let mut has_reported = false;
         loop {
             match attempt()? {
                 Attempt::Done => return Ok(()),
@@ -167,16 +167,16 @@ impl Exchange<'_> {
                             "{reason}. If a legacy node runs there already, finish with aspenctl rollback --via"
                         )));
                     }
-                    if !has_told && heard_at.elapsed() > NOTICE_DELAY {
+                    if !has_reported && heard_at.elapsed() > NOTICE_DELAY {
                         output::progress(&format!(
                             "Waiting for the other members. Run the command there too, if you have not. So far: {reason}"
                         ));
-                        has_told = true;
+                        has_reported = true;
                     }
                 }
             }
             // A long wait needs no quick reaction.
-            sleep(if has_told { 20 * PAUSE } else { PAUSE });
+            sleep(if has_reported { 20 * PAUSE } else { PAUSE });
         }
     }
 

@@ -19,7 +19,7 @@ pub(super) fn stop(unit: &str) -> Result<(), CtlError> {
 
 /// The error of a unit whose program has ended. It has that program's exit code, if that is one of ours.
 pub(super) fn failure_of(unit: &UnitFacts) -> CtlError {
-    let words = unit.last_words().replace('\n', "\n    ");
+    let words = unit.recent_journal_lines().replace('\n', "\n    ");
     let is_ours = (Exit::Usage.code()..=Exit::Config.code()).contains(&unit.exit_code);
     CtlError::Partial {
         message: format!("{} has not started. It says:\n    {words}", unit.name),

@@ -180,7 +180,7 @@ impl UnitFacts {
     }
 
     /// The last lines that its latest start has logged, or else what systemd has logged about it.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn recent_journal_lines(&self) -> String {
         let by_program = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
         let by_systemd = format!("INVOCATION_ID={}", self.invocation);
         // A line has no invocation ID if journald reads it after the unit has ended. The time keeps out

@@ -97,7 +97,7 @@ pub(super) fn require_upgrades_work(facts: &HostFacts, unit: Option<&str>) -> Re
             let reason = format!(
                 "{name} is upgraded, but has failed. It says:\n    {}\nRemove the cause, and run: \
                  systemctl reset-failed {name} && systemctl restart {name}",
-                node.unit.last_words().replace('\n', "\n    ")
+                node.unit.recent_journal_lines().replace('\n', "\n    ")
             );
             return Err(Refusal::Start {
                 reason,

@@ -49,7 +49,7 @@ pub(super) struct UpgradeFacts {
     /// Why a rollback could not bring the legacy node back, if it could not.
     pub(super) rollback_problem: Option<String>,
     /// The paths at which a legacy program hides a packaged one.
-    pub(super) hiding_places: Vec<PathBuf>,
+    pub(super) shadowing_paths: Vec<PathBuf>,
     pub(super) template: LegacyTemplate,
     /// Whether the legacy unit's file is a symbolic link.
     pub(super) is_unit_linked: bool,
@@ -87,8 +87,8 @@ impl UpgradeFacts {
         let is_new = node.stage == UpgradeStage::New;
         host.record_bound_units(&record.legacy.unit.clone(), &mut record)?;
         let owner = service::owner()?;
-        let hiding_places = programs::hiding_places();
-        let files = FileListing::read(record.directories(&hiding_places));
+        let shadowing_paths = programs::shadowing_paths();
+        let files = FileListing::read(record.directories(&shadowing_paths));
         let mut config = if record.keeps_unit() {
             kept_unit::expected_config(&mut record, is_live)?
         } else {
@@ -125,7 +125,7 @@ impl UpgradeFacts {
             running_units,
             rollback_problem: None,
             process_with_program: process_with_program(&record, host),
-            hiding_places,
+            shadowing_paths,
             template: LegacyTemplate::read(&record, host),
             is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
             // If the files cannot be read, the dry run of the start says why.

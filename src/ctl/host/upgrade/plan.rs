@@ -412,7 +412,7 @@ fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, host: &HostFacts) {
     {
         return;
     }
-    for program in &facts.hiding_places {
+    for program in &facts.shadowing_paths {
         if facts.files.has(program) {
             plan.add(FileStep::Rename {
                 from: program.clone(),

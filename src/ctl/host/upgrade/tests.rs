@@ -49,7 +49,7 @@ fn untouched(record: &str) -> UpgradeFacts {
         is_service_up: false,
         process_with_program: None,
         rollback_problem: None,
-        hiding_places: vec![LEGACY_PROGRAM.into()],
+        shadowing_paths: vec![LEGACY_PROGRAM.into()],
         template: LegacyTemplate::default(),
         is_unit_linked: false,
         data: Some(samples::data(Kind::Redb, &[1])),

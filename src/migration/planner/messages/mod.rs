@@ -44,7 +44,7 @@ const MAX_LISTED: usize = 12;
 /// A preflight error as the operator gets it.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-pub(crate) struct Explained {
+pub(crate) struct ExplainedError {
     pub(crate) text: String,
     pub(crate) exit: Exit,
     /// The journal's `MESSAGE_ID`.
@@ -54,7 +54,11 @@ pub(crate) struct Explained {
 }
 
 /// Explains why `node` does not start in `dir`.
-pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNode) -> Explained {
+pub(crate) fn explain(
+    error: PreflightError,
+    dir: &DataDir,
+    node: &ConfiguredNode,
+) -> ExplainedError {
     let exit = error.exit();
     let event = event_of(&error);
     let text = match error {
@@ -132,7 +136,7 @@ pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNod
         PreflightError::NoDiscovery(setting) => settings::no_discovery(&setting),
         PreflightError::NoPeerAddresses(advice) => settings::no_peer_addresses(node.id, &advice),
     };
-    Explained {
+    ExplainedError {
         text,
         exit,
         event,
@@ -141,8 +145,8 @@ pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNod
 }
 
 /// Explains a step that has failed, or a file that cannot be read.
-pub(crate) fn explain_failure(error: &MigrationError) -> Explained {
-    Explained {
+pub(crate) fn explain_failure(error: &MigrationError) -> ExplainedError {
+    ExplainedError {
         text: corruption::explain(error),
         exit: error.exit(),
         event: event_of_failure(error),

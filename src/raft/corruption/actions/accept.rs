@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::members::{OtherMember, other_members};
-use super::repair_snapshot::{self, NoCopy};
+use super::repair_snapshot::{self, FetchError};
 use crate::format::log_records::{ACCEPTED, stored_index};
 use crate::format::wire::member_settings::MemberSettings;
 use crate::os::blocking_pool::blocking;
@@ -43,15 +43,15 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
         }
         match repair_snapshot::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await
         {
-            Err(NoCopy::Corrupt) => {}
+            Err(FetchError::Corrupt) => {}
             // It waits for a snapshot.
-            Err(NoCopy::Behind) if purged.is_some() => {}
-            Err(NoCopy::Behind) => {
+            Err(FetchError::Behind) if purged.is_some() => {}
+            Err(FetchError::Behind) => {
                 return Err(format!(
                     "node {id} is catching up, and may soon have sound rows"
                 ));
             }
-            Err(NoCopy::Failed(reason)) => {
+            Err(FetchError::Failed(reason)) => {
                 return Err(format!(
                     "node {id} may have sound rows, and cannot be asked: {reason}. Start it, or remove it"
                 ));
@@ -87,7 +87,7 @@ pub(crate) async fn wait_for_members(context: &Context) {
             // No member has applied that much, so none makes a copy.
             let fetch =
                 || repair_snapshot::fetch(&context.peers, member.id, &member.address, u64::MAX);
-            while matches!(fetch().await, Err(NoCopy::Corrupt)) {
+            while matches!(fetch().await, Err(FetchError::Corrupt)) {
                 sleep(SPREAD_POLL).await;
             }
         }

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use super::accept;
 use super::members::{OtherMember, other_members};
-use super::repair_snapshot::{self, NoCopy};
+use super::repair_snapshot::{self, FetchError};
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::corruption::Repair;
 use crate::os::blocking_pool::{OPERATORS, blocking};
@@ -149,7 +149,7 @@ impl Repairer {
             let _ = blocking(move || storage::discard_snapshot(turn.path())).await;
             match repaired {
                 Ok(()) => return,
-                Err(NoCopy::Corrupt) => {}
+                Err(FetchError::Corrupt) => {}
                 Err(reason) => {
                     may_have_source |= member.is_voter;
                     obstacles.push(format!("no copy from node {}: {reason}", member.id));
@@ -167,7 +167,7 @@ impl Repairer {
         );
     }
 
-    async fn repair_from(&mut self, member: &OtherMember, path: &Path) -> Result<(), NoCopy> {
+    async fn repair_from(&mut self, member: &OtherMember, path: &Path) -> Result<(), FetchError> {
         let corruption = Arc::clone(&self.context.condition.corruption);
         let last = self.fetch(member, path).await?;
         corruption.set_repair(Repair::Repairing, None);
@@ -187,7 +187,11 @@ impl Repairer {
     }
 
     /// Step 2. Returns the last entry of the copy.
-    async fn fetch(&mut self, member: &OtherMember, path: &Path) -> Result<Option<LogId>, NoCopy> {
+    async fn fetch(
+        &mut self,
+        member: &OtherMember,
+        path: &Path,
+    ) -> Result<Option<LogId>, FetchError> {
         let to = path.to_owned();
         let needed = self.needed_bytes;
         if needed > 0 {

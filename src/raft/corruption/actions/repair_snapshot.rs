@@ -33,7 +33,7 @@ const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
 const HAS_APPLIED_LESS: &str = "it has applied less than this node";
 
 /// Why a member has given no copy.
-pub(crate) enum NoCopy {
+pub(crate) enum FetchError {
     /// It is corrupt, too.
     Corrupt,
     /// It has not applied the entry that was asked for.
@@ -41,7 +41,7 @@ pub(crate) enum NoCopy {
     Failed(String),
 }
 
-impl fmt::Display for NoCopy {
+impl fmt::Display for FetchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Corrupt => "it is corrupt, too",
@@ -51,13 +51,13 @@ impl fmt::Display for NoCopy {
     }
 }
 
-impl From<String> for NoCopy {
+impl From<String> for FetchError {
     fn from(reason: String) -> Self {
         Self::Failed(reason)
     }
 }
 
-impl From<Status> for NoCopy {
+impl From<Status> for FetchError {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::DataLoss => Self::Corrupt,
@@ -70,7 +70,7 @@ impl From<Status> for NoCopy {
     }
 }
 
-impl From<PeerError> for NoCopy {
+impl From<PeerError> for FetchError {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Interrupted { source, .. } => (*source).into(),
@@ -143,7 +143,7 @@ pub(super) async fn fetch(
     id: u64,
     address: &str,
     at_least: u64,
-) -> Result<OfferedCopy, NoCopy> {
+) -> Result<OfferedCopy, FetchError> {
     let link = peers.dedicated_link(id, address).await?;
     let request = stream::iter([message(at_least)]);
     let mut responses = link.stream(grpc::COPY, request, COPY_TIME).await?;
@@ -155,7 +155,7 @@ pub(super) async fn fetch(
 }
 
 /// Makes the file `to` of `copy`. The caller removes it.
-pub(super) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), NoCopy> {
+pub(super) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), FetchError> {
     let length = copy.length;
     let (to, path) = (to.to_owned(), to.to_owned());
     let created = blocking(move || {

@@ -37,7 +37,7 @@ pub(super) struct InVerdict {
 impl<T> Introduced<T> {
     pub(super) fn by(local: &LocalNode, message: T) -> Self {
         let introduction = Introduction {
-            http: local.http.told(local.id()),
+            http: local.http.advertised(local.id()),
             barred: local
                 .cluster
                 .fenced()
