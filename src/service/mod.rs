@@ -41,7 +41,7 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::preflight::check_manual_start;
-pub(crate) use self::preflight::forecast::StartForecast;
+pub(crate) use self::preflight::dry_run_result::DryRunResult;
 use self::progress::{ProgressSinks, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;

@@ -123,18 +123,18 @@ fn a_device_or_a_pipe_as_configuration_records_no_migration() {
 }
 
 #[test(slow)]
-fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
+fn a_trial_run_on_a_copy_leaves_the_file_of_the_real_data_alone() {
     for node in ["", "[node]\ndata_dir = \"data/node-1\"\n"] {
         let text = format!("{node}{ON_REDB}");
         let operator = operator_with(&text);
         operator.run_ok("cp -a data/node-1 copy && mkdir stage && cp -a data stage");
         let by_option = operator.launch().arguments(["--data-dir", "copy"]);
         let by_directory = bare_node().config(&operator.path("config.toml"));
-        for rehearsal in [by_option, by_directory.cwd(&operator.path("stage"))] {
-            assert!(run(rehearsal).contains("names other data"));
+        for trial_run in [by_option, by_directory.cwd(&operator.path("stage"))] {
+            assert!(run(trial_run).contains("names other data"));
             assert_eq!(config(&operator), text);
         }
-        // Another path to the real data is no rehearsal.
+        // Another path to the real data is no trial run.
         operator.run_ok("ln -s data/node-1 link");
         run(operator.launch().arguments(["--data-dir", "link"]));
         assert!(config(&operator).contains(ON_SQLITE));
@@ -142,7 +142,7 @@ fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
 }
 
 #[test(slow)]
-fn a_rehearsal_leaves_the_file_alone_if_a_variable_names_the_real_data() {
+fn a_trial_run_leaves_the_file_alone_if_a_variable_names_the_real_data() {
     let operator = operator_with(ON_REDB);
     operator.run_ok("cp -a data/node-1 copy && mv data/node-1 real");
     let usual = || operator.launch().env("ASPEN_DATA_DIR", "real");

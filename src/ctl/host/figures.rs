@@ -74,13 +74,13 @@ pub(super) fn add_start(
     data: Option<&DataSummary>,
     mode: MigrationMode,
 ) -> Result<(), CtlError> {
-    let forecast = &start.forecast;
-    if !forecast.errors.is_empty() {
-        let problems = forecast.errors.iter().cloned();
+    let dry_run = &start.dry_run;
+    if !dry_run.errors.is_empty() {
+        let problems = dry_run.errors.iter().cloned();
         let refusals = problems.map(|(reason, exit)| Refusal::Start { reason, exit });
         return Err(CtlError::Host(refusals.collect()));
     }
-    plan.warnings.extend_from_slice(&forecast.warnings);
+    plan.warnings.extend_from_slice(&dry_run.warnings);
     let Some(data) = data else {
         return Ok(());
     };
@@ -101,9 +101,9 @@ pub(super) fn add_start(
         }
     }
     add_downtime(sheet, seconds, remark);
-    for (at, step) in forecast.steps.iter().enumerate() {
+    for (at, step) in dry_run.steps.iter().enumerate() {
         let label = if at == 0 { "the node" } else { "" };
-        let fields = json!({"start": forecast.steps});
+        let fields = json!({"start": dry_run.steps});
         sheet.add(label, &format!("will {step}"), fields);
     }
     Ok(())

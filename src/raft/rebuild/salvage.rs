@@ -53,7 +53,7 @@ pub(crate) struct Loss {
 
 impl Loss {
     /// Reads all of the state machine, whose node may be running.
-    pub(crate) fn foresee(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
+    pub(crate) fn preview(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
         match Self::of_unfinished(dir, log) {
             Some(loss) => Ok(loss),
             None => Ok(Survey::of(log)?.loss),

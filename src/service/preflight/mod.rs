@@ -4,14 +4,14 @@
 //! A start leaves the dry run out, because its steps make the same checks before their own first
 //! change, and the data would be read twice. But once there is a preflight error, it looks for all others.
 //!
-//! - `dry_run` prints the result, and `forecast` returns it.
+//! - `dry_run` prints the result, and `dry_run_result` returns it.
 //! - `check_config` checks and prints only the configuration.
 //! - `check_manual_start`: a manual start that would miss the service's data.
 
 pub(super) mod check_config;
 pub(super) mod check_manual_start;
 pub(super) mod dry_run;
-pub(super) mod forecast;
+pub(super) mod dry_run_result;
 
 use std::io::ErrorKind;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::migration::summary::DataSummary;
-use crate::service::StartForecast;
+use crate::service::DryRunResult;
 
 /// The bytes that a step needs in a directory, and those that are free there.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl Space {
 /// The dry run of a start.
 #[derive(Debug, Default)]
 pub(in crate::ctl::host) struct StartFacts {
-    pub(crate) forecast: StartForecast,
+    pub(crate) dry_run: DryRunResult,
     /// `None` if there is nothing to migrate.
     pub(crate) space_for_migration: Option<Space>,
 }
@@ -54,18 +54,17 @@ impl StartFacts {
         data: Option<&DataSummary>,
         replaces_running_node: bool,
     ) -> Self {
-        let forecast = StartForecast::of(loaded, replaces_running_node);
+        let dry_run = DryRunResult::of(loaded, replaces_running_node);
         let mut space_for_migration = None;
         if let Some(data) = data
             && data.engine == Kind::Redb
-            && forecast.errors.is_empty()
+            && dry_run.errors.is_empty()
         {
             let dir = &loaded.settings.node.data_dir;
-            space_for_migration =
-                Some(Space::read(dir, data.bytes_for_copy() + forecast.log_bytes));
+            space_for_migration = Some(Space::read(dir, data.bytes_for_copy() + dry_run.log_bytes));
         }
         Self {
-            forecast,
+            dry_run,
             space_for_migration,
         }
     }

@@ -130,7 +130,7 @@ fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
             shell_quote::path(dir.path())
         )));
     }
-    let loss = Loss::foresee(dir, log).map_err(|error| match error {
+    let loss = Loss::preview(dir, log).map_err(|error| match error {
         RebuildError::Migration(error) if [Exit::Data, Exit::NoInput].contains(&error.exit()) => {
             CtlError::Data(format!(
                 "no key can be salvaged: {}. Nothing was changed. {}",

@@ -280,7 +280,7 @@ fn a_node_that_would_not_start_is_refused() {
         ),
         (
             |facts| {
-                facts.start.as_mut().unwrap().forecast.errors = vec![("torn".into(), Exit::Data)]
+                facts.start.as_mut().unwrap().dry_run.errors = vec![("torn".into(), Exit::Data)]
             },
             Exit::Data,
             "would not start: torn",

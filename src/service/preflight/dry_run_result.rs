@@ -11,7 +11,7 @@ use crate::telemetry::Chain;
 
 /// What a start with some settings would do.
 #[derive(Debug, Default)]
-pub(crate) struct StartForecast {
+pub(crate) struct DryRunResult {
     pub(crate) steps: Vec<String>,
     pub(crate) warnings: Vec<String>,
     /// The message and the exit code of each.
@@ -20,7 +20,7 @@ pub(crate) struct StartForecast {
     pub(crate) log_bytes: u64,
 }
 
-impl StartForecast {
+impl DryRunResult {
     /// If `replaces_running_node`, the node that uses the data directory now does not count.
     pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
         let (plan, errors) = check_start(loaded);
