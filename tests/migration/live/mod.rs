@@ -3,8 +3,8 @@
 
 mod failures;
 mod interruptions;
-mod ways_back;
-mod ways_out;
+mod recovery;
+mod rollback;
 
 use std::net::SocketAddr;
 use std::path::Path;

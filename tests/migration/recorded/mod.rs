@@ -6,11 +6,11 @@ mod dry_run;
 mod edit;
 mod file_names;
 mod members;
+mod recovery;
 mod refusals;
 mod shifted;
 mod swapped_back;
 mod torn;
-mod ways_out;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

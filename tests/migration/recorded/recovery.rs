@@ -31,7 +31,7 @@ fn verify(file: &Path) -> String {
 }
 
 /// The advice that follows the finding.
-fn way_out(message: &str) -> &str {
+fn recovery(message: &str) -> &str {
     assert!(!message.contains("restore it from a backup"), "{message}");
     message.split_once("(journalctl -k). ").expect(message).1
 }
@@ -69,7 +69,7 @@ fn a_single_node_gets_every_write_back_by_the_printed_command() {
         installation.shell(&format!("{ZERO_HEADER}=data/node-1/{file}"));
         let message = refusal(&installation, 1, || installation.node(1), 65);
         let of_verify = verify(&installation.data(1).join(file));
-        assert_eq!(way_out(&message), way_out(&of_verify));
+        assert_eq!(recovery(&message), recovery(&of_verify));
         installation.shell(&command(&message));
         assert_serves(|| installation.node(1), expected);
     }
@@ -88,7 +88,7 @@ fn a_flipped_bit_in_the_log_of_a_single_node_has_the_same_way_out_everywhere() {
     let log = installation.data(1).join("raft-log.redb");
     common::corruption::flip_bit(&log);
     let message = refusal(&installation, 1, || installation.node(1), 65);
-    assert_eq!(way_out(&message), way_out(&verify(&log)));
+    assert_eq!(recovery(&message), recovery(&verify(&log)));
     installation.shell(&command(&message));
     let mut expected = installation.expected();
     expected.insert(
@@ -118,14 +118,14 @@ fn a_member_is_pointed_to_its_log_or_to_the_others() {
     shell(&format!("{ZERO_HEADER}={}", state.display()));
     let dry_run = cluster.launch(3, &cluster.members()).dry_run();
     assert_eq!(dry_run.code, 65, "{dry_run:?}");
-    assert_eq!(way_out(&dry_run.err), way_out(&verify(&state)));
+    assert_eq!(recovery(&dry_run.err), recovery(&verify(&state)));
     shell(&command(&dry_run.err).replacen("aspenctl", ctl_program(), 1));
     assert_eq!(value(cluster.start(3), "key").as_deref(), Some("kept"));
 
     cluster.stop(3);
     let log = cluster.data(3).join("raft-log.redb");
     shell(&format!("{ZERO_HEADER}={}", log.display()));
-    assert!(way_out(&verify(&log)).contains(common::manual::replacing_a_member()));
+    assert!(recovery(&verify(&log)).contains(common::manual::replacing_a_member()));
 }
 
 #[test(slow)]
