@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::compaction::ReadLog;
 use super::digest::{Digesting, Scrub};
 use super::disk_reserve::{PageGauge, Pages};
-use super::engine::{EngineFile, EngineWal, SpeculativeApply, StorageEngine, WholeView};
+use super::engine::{EngineFile, EngineWal, ReadSnapshot, SpeculativeApply, StorageEngine};
 use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine,
@@ -30,7 +30,7 @@ fn wal(engine: &impl StorageEngine) -> Option<&dyn EngineWal> {
 
 /// The digests of `view`, and the sum of its pairs and idempotent writes.
 fn read_whole(
-    view: &dyn WholeView,
+    view: &dyn ReadSnapshot,
     metadata: &Metadata,
     step: &dyn Fn() -> bool,
 ) -> Result<(StateDigests, RowSum), StorageError> {
@@ -43,7 +43,7 @@ fn read_whole(
 /// the pages, and makes that of the rows whole.
 fn settle_checksum(
     file: &dyn EngineFile,
-    view: &dyn WholeView,
+    view: &dyn ReadSnapshot,
     metadata: &Metadata,
     rows: RowSum,
     is_accepted: bool,
@@ -168,7 +168,7 @@ impl<E: StorageEngine> StateMachine for E {
             }
             stopped()
         };
-        let check = |view: &dyn WholeView| {
+        let check = |view: &dyn ReadSnapshot| {
             let metadata = view.metadata()?;
             let read = view.steps().and_then(|steps| {
                 total.store(steps, Ordering::Relaxed);

@@ -32,7 +32,7 @@ pub(super) trait StorageEngine: Send + Sync {
     /// Runs `work` on the data as it is now. The file is not replaced meanwhile.
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError>;
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
@@ -83,7 +83,7 @@ pub(super) trait EngineWal {
 }
 
 /// All data at one moment.
-pub(super) trait WholeView {
+pub(super) trait ReadSnapshot {
     /// With the ttls.
     fn metadata(&self) -> Result<Metadata, StorageError>;
     /// See [`drop_stale`](crate::fs::page_cache::drop_stale).

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
-use super::engine::{EngineFile, StorageEngine, WholeView};
+use super::engine::{EngineFile, ReadSnapshot, StorageEngine};
 use super::pagination::{self, Collector};
 use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
 use crate::format::entry::Entry;
@@ -185,7 +185,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
     })
 }
 
-impl WholeView for MemoryState {
+impl ReadSnapshot for MemoryState {
     fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
         Ok(())
     }
@@ -311,7 +311,7 @@ impl StorageEngine for Memory {
 
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let state = self.state.read().clone();
         work(&state)

@@ -13,9 +13,9 @@
 
 pub(super) mod check_and_open;
 pub(super) mod pinned;
+mod read_snapshot;
 mod replace;
 mod scan;
-mod whole_view;
 mod write;
 
 use std::io;
@@ -387,7 +387,7 @@ impl engine::StorageEngine for RedbEngine {
 
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn engine::WholeView) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn engine::ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let _blocks_install = self.snapshots.read();
         work(&self.view()?)

@@ -13,7 +13,7 @@ use redb::{
 };
 
 use super::check_and_open::{self, Opened, contained};
-use super::whole_view::RedbView;
+use super::read_snapshot::RedbView;
 use super::write::apply_rows;
 use super::{DatabaseState, RedbEngine, open, read_applied};
 use crate::format::raft_metadata::LogId;
@@ -24,7 +24,7 @@ use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
 use crate::statefile::{copy_rows, writer};
 use crate::storage::compaction::{Follower, ReadLog};
-use crate::storage::engine::WholeView as _;
+use crate::storage::engine::ReadSnapshot as _;
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a

@@ -25,9 +25,9 @@ pub(super) mod failed_pages;
 mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
+mod read_snapshot;
 mod snapshot;
 mod wal_monitor;
-mod whole_view;
 pub(super) mod write;
 
 use std::fs::File;
@@ -338,7 +338,7 @@ impl engine::StorageEngine for SqliteEngine {
 
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn engine::WholeView) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn engine::ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         self.database.with_view(|view| work(view))
     }

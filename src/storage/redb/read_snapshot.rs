@@ -17,7 +17,7 @@ use crate::statefile::reader::Metadata;
 use crate::statefile::redb_expiry;
 use crate::storage::StorageError;
 use crate::storage::digest::Digesting;
-use crate::storage::engine::WholeView;
+use crate::storage::engine::ReadSnapshot;
 
 pub(super) struct RedbView<'a> {
     engine: &'a RedbEngine,
@@ -74,7 +74,7 @@ impl RedbView<'_> {
     }
 }
 
-impl WholeView for RedbView<'_> {
+impl ReadSnapshot for RedbView<'_> {
     fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
         Ok(())
     }

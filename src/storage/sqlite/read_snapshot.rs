@@ -22,7 +22,7 @@ use crate::os::throttle;
 use crate::statefile::reader::sqlite::SqliteReader;
 use crate::statefile::reader::{Metadata, SourceError};
 use crate::storage::digest::Digesting;
-use crate::storage::engine::WholeView;
+use crate::storage::engine::ReadSnapshot;
 use crate::storage::{Fault, StorageError};
 use crate::telemetry::Chain;
 
@@ -101,7 +101,7 @@ pub(super) struct SqliteView<'a> {
     applied_before: Option<LogId>,
 }
 
-impl WholeView for SqliteView<'_> {
+impl ReadSnapshot for SqliteView<'_> {
     fn metadata(&self) -> Result<Metadata, StorageError> {
         let mut metadata = Metadata::new(self.reader.meta().map_err(SourceError::from)?)?;
         metadata.expiries = self.reader.expiries().map_err(SourceError::from)?;
