@@ -3,14 +3,14 @@
 //!
 //! 1. The copy gets the entries since the source's last one from the Raft log, by the ordinary
 //!    `apply`. Nothing is taken from the layers, so the two sides check each other.
-//! 2. Between two batches, the copy gets the last entries. If both sides have the same `tally`, the
+//! 2. Between two batches, the copy gets the last entries. If both sides have the same `catch_up`, the
 //!    copy takes over: the switch.
 //!
 //! Invariants: until the switch, `persist` returns nothing, so the log keeps every entry. Locks are
 //! taken in the order of the fields.
 
+mod catch_up;
 mod layers;
-mod tally;
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 
+use self::catch_up::{AppliedCounts, WriteThrottle};
 use self::layers::Layers;
-use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::engine::SpeculativeApply;
@@ -50,8 +50,8 @@ pub struct LiveEngine {
     applying: Mutex<()>,
     /// `None` after the switch, and once closed.
     layers: RwLock<Option<Layers>>,
-    served: Mutex<Tally>,
-    brake: Mutex<Brake>,
+    served: Mutex<AppliedCounts>,
+    write_throttle: Mutex<WriteThrottle>,
     /// The copy after the switch.
     switched: Arc<OnceLock<Arc<dyn StateMachine>>>,
     source_bytes: u64,
@@ -62,7 +62,7 @@ pub struct LiveEngine {
 
 struct Successor {
     engine: Arc<dyn StateMachine>,
-    tally: Tally,
+    counts: AppliedCounts,
 }
 
 /// What a catch-up needs.
@@ -83,13 +83,15 @@ impl LiveEngine {
     /// When the source is corrupt, or the scratch file cannot be made.
     pub fn open(source: LiveSource, dir: &DataDir, pool_size: u32) -> Result<Self, StorageError> {
         Ok(Self {
-            served: Mutex::new(Tally::new(Applied::from(&source.source.metadata()?))),
+            served: Mutex::new(AppliedCounts::new(Applied::from(
+                &source.source.metadata()?,
+            ))),
             source_bytes: source.source.identity().length,
             source_commit: source.source.commit(),
             layers: RwLock::new(Some(Layers::create(source, dir.changes_path())?)),
             copy: Mutex::default(),
             applying: Mutex::default(),
-            brake: Mutex::default(),
+            write_throttle: Mutex::default(),
             switched: Arc::default(),
             pool_size,
         })
@@ -103,7 +105,7 @@ impl LiveEngine {
     pub fn switch_to(&self, prepared: &Prepared, how: CatchUp<'_>) -> Result<(), StorageError> {
         if self.is_migrating() {
             let switched = self.catch_up_and_switch(prepared, how);
-            *self.brake.lock() = Brake::default();
+            *self.write_throttle.lock() = WriteThrottle::default();
             switched?;
         }
         self.persist()?;
@@ -127,17 +129,17 @@ impl LiveEngine {
             Some(copy) => copy,
             None => {
                 let engine = super::open(prepared, self.pool_size)?;
-                let tally = Tally::new(engine.applied());
-                slot.insert(Successor { engine, tally })
+                let counts = AppliedCounts::new(engine.applied());
+                slot.insert(Successor { engine, counts })
             }
         };
-        let began = (Instant::now(), copy.tally.work);
+        let began = (Instant::now(), copy.counts.work);
         while self.follow(copy, how, began, false)? > SWITCH_WORK {}
         let _between_batches = self.applying.lock();
         self.follow(copy, how, began, true)?;
         let served = self.served.lock().clone();
         // Reported once. Like a restart, the next attempt trusts the verified copy and the log.
-        if std::mem::replace(&mut copy.tally, served) != copy.tally {
+        if std::mem::replace(&mut copy.counts, served) != copy.counts {
             return Err(StorageError::Diverged);
         }
         self.switched.get_or_init(|| Arc::clone(&copy.engine));
@@ -160,15 +162,15 @@ impl LiveEngine {
             stop: how.stop,
         };
         follower.catch_up(goal.applied.last_applied, |entries, _| {
-            copy.tally
+            copy.counts
                 .add(entries, &copy.engine.apply_entries(entries)?);
             copy.engine.finish_apply();
             // In the last round, clients wait.
             if !is_last {
                 copy.engine.checkpoint_if_due()?;
             }
-            let (done, all) = (copy.tally.work, self.served.lock().work);
-            self.brake
+            let (done, all) = (copy.counts.work, self.served.lock().work);
+            self.write_throttle
                 .lock()
                 .measure(done - work_before, began.elapsed());
             (how.progress)(done as f64 / all.max(1) as f64);
@@ -237,7 +239,7 @@ impl StateMachine for LiveEngine {
         let on_layers = |layers: &Layers| {
             let outcomes = layers.apply(entries)?;
             let work = self.served.lock().add(entries, &outcomes);
-            self.brake.lock().charge(work, Instant::now());
+            self.write_throttle.lock().charge(work, Instant::now());
             Ok(outcomes)
         };
         self.either(on_layers, |sqlite| sqlite.apply_entries(entries))
@@ -261,7 +263,7 @@ impl StateMachine for LiveEngine {
     }
 
     fn pause(&self) -> Duration {
-        let for_catch_up = |_| self.brake.lock().pause(Instant::now());
+        let for_catch_up = |_| self.write_throttle.lock().pause(Instant::now());
         self.sqlite().map_or_else(for_catch_up, StateMachine::pause)
     }
 

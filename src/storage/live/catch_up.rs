@@ -19,7 +19,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// What the layers or the copy have applied. It does not depend on how the entries were batched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct AppliedCounts {
     pub(super) applied: Applied,
     /// The bytes of pages that the entries since the source's last one may change.
     pub(super) work: u64,
@@ -27,7 +27,7 @@ pub(super) struct Tally {
     outcomes: u64,
 }
 
-impl Tally {
+impl AppliedCounts {
     pub(super) fn new(applied: Applied) -> Self {
         Self {
             applied,
@@ -54,13 +54,13 @@ impl Tally {
 
 /// Limits new writes to half the speed of the copy, so that the catch-up ends at any load.
 #[derive(Default)]
-pub(super) struct Brake {
+pub(super) struct WriteThrottle {
     seconds_per_work: f64,
     /// When the writes so far would be done at the allowed speed.
     due: Option<Instant>,
 }
 
-impl Brake {
+impl WriteThrottle {
     /// The copy has needed `time` for `work`.
     pub(super) fn measure(&mut self, work: u64, time: Duration) {
         if work >= MEASURED_WORK {
@@ -88,12 +88,14 @@ mod tests {
     fn clients_get_half_the_speed_of_the_copy_and_a_slower_load_never_waits() {
         // The copy needs a second for each 1,000 of these batches.
         for (interval_ms, expected_ms) in [(0, 1980), (1, 1980), (3, 3000)] {
-            let (mut brake, began) = (Brake::default(), Instant::now());
-            brake.measure(1000 * MEASURED_WORK, Duration::from_secs(1));
+            let (mut write_throttle, began) = (WriteThrottle::default(), Instant::now());
+            write_throttle.measure(1000 * MEASURED_WORK, Duration::from_secs(1));
             let mut now = began;
             for _ in 0..1000 {
-                brake.charge(MEASURED_WORK, now);
-                now += brake.pause(now).max(Duration::from_millis(interval_ms));
+                write_throttle.charge(MEASURED_WORK, now);
+                now += write_throttle
+                    .pause(now)
+                    .max(Duration::from_millis(interval_ms));
             }
             assert_eq!((now - began).as_millis(), expected_ms);
         }
