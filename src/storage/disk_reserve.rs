@@ -87,13 +87,13 @@ pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
 
 /// The space that a write may take.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Demand {
+pub(crate) struct SpaceRequest {
     pub(crate) bytes: u64,
     /// Whether it sets a key.
     pub(crate) adds: bool,
 }
 
-impl Demand {
+impl SpaceRequest {
     pub(crate) fn bytes_of(entry: &Entry) -> u64 {
         match &entry.payload {
             Payload::Normal(request) => Self::of(request).bytes,
@@ -135,7 +135,7 @@ fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) ->
 
 /// Why a write gets no space now.
 #[derive(Debug)]
-pub(crate) enum Lack {
+pub(crate) enum SpaceShortage {
     /// It will not fit until an operator acts.
     Full(NoSpace),
     /// It fits once the writes under way are measured.
@@ -316,17 +316,20 @@ impl Space {
     }
 
     /// Claims space for as many of the writes as fit, from the first on. Fails if that is none.
-    pub(crate) fn claim(&self, demands: &[Demand]) -> Result<Claim<'_>, Lack> {
+    pub(crate) fn claim(
+        &self,
+        space_requests: &[SpaceRequest],
+    ) -> Result<Claim<'_>, SpaceShortage> {
         let mut ledger = self.ledger.lock();
         let (mut bytes, mut writes) = (0, 0);
-        for demand in demands {
+        for space_request in space_requests {
             let taken = ledger.claimed + ledger.unmeasured + bytes;
             match ledger
                 .latest
-                .and_then(|now| self.lack(&now, *demand, taken))
+                .and_then(|now| self.shortage(&now, *space_request, taken))
             {
-                None => (bytes, writes) = (bytes + demand.bytes, writes + 1),
-                Some(lack) if writes == 0 => return Err(lack),
+                None => (bytes, writes) = (bytes + space_request.bytes, writes + 1),
+                Some(shortage) if writes == 0 => return Err(shortage),
                 Some(_) => break,
             }
         }
@@ -338,25 +341,36 @@ impl Space {
         })
     }
 
-    fn lack(&self, now: &Measurement, demand: Demand, taken: u64) -> Option<Lack> {
-        if demand.adds && now.is_full() {
-            return Some(Lack::Full(self.no_space(now, now.space.reserved)));
+    fn shortage(
+        &self,
+        now: &Measurement,
+        space_request: SpaceRequest,
+        taken: u64,
+    ) -> Option<SpaceShortage> {
+        if space_request.adds && now.is_full() {
+            return Some(SpaceShortage::Full(self.no_space(now, now.space.reserved)));
         }
-        let needed = demand.bytes + now.left_by(demand.adds);
+        let needed = space_request.bytes + now.left_by(space_request.adds);
         let missing = (taken + needed).checked_sub(now.room)?;
         let full = self.no_space(now, now.space.free + missing);
         Some(match needed {
-            needed if needed < now.room => Lack::Claimed(full),
-            needed if needed < now.room + now.in_wal => Lack::InWal(full),
-            _ => Lack::Full(full),
+            needed if needed < now.room => SpaceShortage::Claimed(full),
+            needed if needed < now.room + now.in_wal => SpaceShortage::InWal(full),
+            _ => SpaceShortage::Full(full),
         })
     }
 
     /// Whether a follower may take these writes beside those that are still `unapplied`. The leader has
     /// accepted them, so their size alone must not keep them out for ever.
-    pub(crate) fn admits_replicated(&self, demands: &[Demand], unapplied: u64) -> bool {
+    pub(crate) fn admits_replicated(
+        &self,
+        space_requests: &[SpaceRequest],
+        unapplied: u64,
+    ) -> bool {
         let ledger = self.ledger.lock();
-        let adds = demands.iter().any(|demand| demand.adds);
+        let adds = space_requests
+            .iter()
+            .any(|space_request| space_request.adds);
         let taken = ledger.unmeasured + unapplied;
         ledger
             .latest

@@ -17,7 +17,7 @@ use crate::format::wire::peer::{Answer, Call};
 use crate::format::wire::write_result::WriteResult;
 use crate::raft::disk::write_gate::SPACE_TIME;
 use crate::raft::timing::REQUEST_TIME;
-use crate::storage::disk_reserve::Demand;
+use crate::storage::disk_reserve::SpaceRequest;
 use crate::telemetry::Chain;
 
 /// The maximum number of writes in one message.
@@ -88,14 +88,19 @@ impl LeaderClient {
         if !matches!(self.known_leader(), KnownLeader::Me) {
             return vec![WriteResult::NotLeader; count];
         }
-        let demands: Vec<_> = requests.iter().map(Demand::of).collect();
+        let space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
         let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
         let deadline = Instant::now() + SPACE_TIME;
         // One round, unless the disk is nearly full or the state machine is corrupt.
-        while let Some(demands @ [_, ..]) = demands.get(results.len()..) {
+        while let Some(space_requests @ [_, ..]) = space_requests.get(results.len()..) {
             let corruption = &self.context.condition.corruption;
             let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
-                Ok(count) => self.context.gate.claim(&demands[..count], deadline).await,
+                Ok(count) => {
+                    self.context
+                        .gate
+                        .claim(&space_requests[..count], deadline)
+                        .await
+                }
                 Err(refusal) => Err(refusal),
             };
             match claimed {

@@ -16,7 +16,9 @@ use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
 use crate::raft::RequestError;
 use crate::storage::StateMachine;
-use crate::storage::disk_reserve::{Claim, Demand, Lack, NoSpace, POLL_INTERVAL, Space};
+use crate::storage::disk_reserve::{
+    Claim, NoSpace, POLL_INTERVAL, Space, SpaceRequest, SpaceShortage,
+};
 use crate::storage::log::Log;
 
 /// How long a write waits for space that the node is about to have. A client's write may take
@@ -53,16 +55,18 @@ impl WriteGate {
     }
 
     /// The lack of space, with the advice that works in the node's state.
-    fn describe(&self, lack: NoSpace) -> String {
+    fn describe(&self, shortage: NoSpace) -> String {
         if self.state_machine.is_migrating() {
             format!(
-                "{lack}. Until the live migration is done, deleting keys frees nothing; see \"If it \
+                "{shortage}. Until the live migration is done, deleting keys frees nothing; see \"If it \
                  fails\" in migrate/live-migration.md"
             )
         } else if self.space.takes_deletes() {
-            format!("{lack}. If the keys fill the disk, delete some, and run `aspenctl compact`")
+            format!(
+                "{shortage}. If the keys fill the disk, delete some, and run `aspenctl compact`"
+            )
         } else {
-            lack.to_string()
+            shortage.to_string()
         }
     }
 
@@ -75,7 +79,11 @@ impl WriteGate {
     /// them is in a signal handler. So each call collects their reasons first.
     pub(crate) fn health(&self) -> DiskHealth {
         self.condition.health.update(|health| {
-            health.low = self.space.check().err().map(|lack| self.describe(lack));
+            health.low = self
+                .space
+                .check()
+                .err()
+                .map(|shortage| self.describe(shortage));
             let waits = self.log.stalled().or_else(|| self.condition.full());
             health.exhausted = waits.or_else(sigbus::waiting_for_space);
         });
@@ -121,21 +129,27 @@ impl WriteGate {
     /// `deadline` for space that the node is about to have.
     pub(crate) async fn claim(
         &self,
-        demands: &[Demand],
+        space_requests: &[SpaceRequest],
         deadline: Instant,
     ) -> Result<Claim<'_>, WriteResult> {
         loop {
             let is_late = Instant::now() >= deadline;
-            match self.space.claim(demands) {
+            match self.space.claim(space_requests) {
                 Ok(claim) => return Ok(claim),
-                Err(Lack::Claimed(_)) if !is_late => {}
-                Err(Lack::InWal(_)) if !is_late => {
+                Err(SpaceShortage::Claimed(_)) if !is_late => {}
+                Err(SpaceShortage::InWal(_)) if !is_late => {
                     let machine = Arc::clone(&self.state_machine);
                     // After a failure, the write is refused at the deadline.
                     let _ = OPERATORS.run(move || machine.checkpoint()).await;
                 }
-                Err(Lack::Full(full) | Lack::Claimed(full) | Lack::InWal(full)) => {
-                    let is_delete = demands.first().is_some_and(|demand| !demand.adds);
+                Err(
+                    SpaceShortage::Full(full)
+                    | SpaceShortage::Claimed(full)
+                    | SpaceShortage::InWal(full),
+                ) => {
+                    let is_delete = space_requests
+                        .first()
+                        .is_some_and(|space_request| !space_request.adds);
                     let reason = if is_delete {
                         full.to_string()
                     } else {
@@ -150,9 +164,13 @@ impl WriteGate {
 
     /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes. Without room
     /// it falls behind, but keeps the space that it needs to stop and to start.
-    pub(crate) async fn admit_replicated(&self, demands: &[Demand], last_index: u64) -> bool {
+    pub(crate) async fn admit_replicated(
+        &self,
+        space_requests: &[SpaceRequest],
+        last_index: u64,
+    ) -> bool {
         let deadline = Instant::now() + SPACE_TIME;
-        while !demands.is_empty() && !self.try_to_admit(demands, last_index) {
+        while !space_requests.is_empty() && !self.try_to_admit(space_requests, last_index) {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -161,14 +179,22 @@ impl WriteGate {
         true
     }
 
-    fn try_to_admit(&self, demands: &[Demand], last_index: u64) -> bool {
+    fn try_to_admit(&self, space_requests: &[SpaceRequest], last_index: u64) -> bool {
         let applied = self.state_machine.applied().last_applied;
         let mut unapplied = self.unapplied.lock();
         let released = unapplied.release(applied.map_or(0, |last| last.index));
         self.space.count_until_measured(released);
-        let has_room = self.space.admits_replicated(demands, unapplied.bytes());
+        let has_room = self
+            .space
+            .admits_replicated(space_requests, unapplied.bytes());
         if has_room {
-            unapplied.add(last_index, demands.iter().map(|demand| demand.bytes).sum());
+            unapplied.add(
+                last_index,
+                space_requests
+                    .iter()
+                    .map(|space_request| space_request.bytes)
+                    .sum(),
+            );
         }
         has_room
     }

@@ -40,7 +40,7 @@ use crate::os::blocking_pool::blocking;
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::types::{Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote};
-use crate::storage::disk_reserve::Demand;
+use crate::storage::disk_reserve::SpaceRequest;
 
 pub(crate) type Results<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
@@ -322,7 +322,9 @@ pub(crate) fn receive(
                     }
                     let last_index = append.entries.last().map_or(0, |last| last.log_id.index());
                     // If the stream ends here, the leader sends these entries again.
-                    let has_room = gate.admit_replicated(&demands(&append), last_index).await;
+                    let has_room = gate
+                        .admit_replicated(&space_requests(&append), last_index)
+                        .await;
                     has_room.then_some((append, messages))
                 }
                 Err(reason) => {
@@ -343,7 +345,7 @@ pub(crate) fn receive(
 }
 
 /// The disk space that the writes in `append` may take.
-fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
+fn space_requests(append: &AppendEntriesRequest<Types>) -> Vec<SpaceRequest> {
     let writes = append
         .entries
         .iter()
@@ -351,7 +353,7 @@ fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
             EntryPayload::Normal(request) => Some(request),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
-    writes.map(Demand::of).collect()
+    writes.map(SpaceRequest::of).collect()
 }
 
 fn encode_response(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {

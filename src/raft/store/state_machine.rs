@@ -47,7 +47,7 @@ use crate::raft::types::{
     RaftLeaderId, RaftMembership, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry,
     to_log_id,
 };
-use crate::storage::disk_reserve::{Demand, MIN_FLOOR_BYTES};
+use crate::storage::disk_reserve::{MIN_FLOOR_BYTES, SpaceRequest};
 use crate::storage::log::Log;
 use crate::storage::{Applied, StateMachine, StorageError, verify_snapshot};
 use crate::telemetry::counters;
@@ -206,7 +206,7 @@ impl RaftAdapter {
         while !entries.is_empty() {
             let mut bytes = 0;
             let fitting = entries.iter().take_while(|entry| {
-                bytes += Demand::bytes_of(entry);
+                bytes += SpaceRequest::bytes_of(entry);
                 bytes <= MIN_FLOOR_BYTES
             });
             let count = fitting.count().max(1);

@@ -69,11 +69,11 @@ fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Section
         && error.is_full()
     {
         // SQLite's own words for this are "disk I/O error", which suggests a broken disk.
-        let lack = error.exhausted();
+        let shortage = error.exhausted();
         return format!(
-            "Failed to open SQLite database {}: {lack}. No data is lost; {}, and start the node again",
+            "Failed to open SQLite database {}: {shortage}. No data is lost; {}, and start the node again",
             path.display(),
-            lack.cure()
+            shortage.cure()
         );
     }
     let finding = Chain(error).to_string();

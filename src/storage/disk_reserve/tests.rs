@@ -17,14 +17,14 @@ fn small_volume(free: u64, files: Files, pages: Pages) -> Space {
     }
 }
 
-fn put(bytes: usize) -> Demand {
+fn put(bytes: usize) -> SpaceRequest {
     let (key, value) = ("k".to_owned(), "v".repeat(bytes));
-    Demand::of(&Request::Set { key, value })
+    SpaceRequest::of(&Request::Set { key, value })
 }
 
-fn delete(keys: usize) -> Demand {
+fn delete(keys: usize) -> SpaceRequest {
     let (set, delete) = (Vec::new(), vec!["k".to_owned(); keys]);
-    Demand::of(&Request::Batch { set, delete })
+    SpaceRequest::of(&Request::Batch { set, delete })
 }
 
 #[test]
@@ -68,7 +68,10 @@ fn a_full_disk_refuses_a_put_and_takes_the_largest_batch_of_deletes() {
     }
     assert!(space.takes_deletes());
     assert!(!small_volume(0, Files::default(), Pages::default()).takes_deletes());
-    assert!(matches!(space.claim(&[put(1)]), Err(Lack::Full(_))));
+    assert!(matches!(
+        space.claim(&[put(1)]),
+        Err(SpaceShortage::Full(_))
+    ));
     let writes = [delete(crate::format::limits::MAX_BATCH_KEYS), put(1)];
     assert_eq!(space.claim(&writes).unwrap().writes, 1);
 }
@@ -79,10 +82,19 @@ fn a_write_that_has_ended_counts_until_the_next_measurement() {
     let large = put(5 << 20);
     let claim = space.claim(&[large, large]).unwrap();
     assert_eq!(claim.writes, 1);
-    assert!(matches!(space.claim(&[large]), Err(Lack::Claimed(_))));
+    assert!(matches!(
+        space.claim(&[large]),
+        Err(SpaceShortage::Claimed(_))
+    ));
     drop(claim);
-    assert!(matches!(space.claim(&[large]), Err(Lack::Claimed(_))));
-    assert!(matches!(space.claim(&[put(9 << 20)]), Err(Lack::Full(_))));
+    assert!(matches!(
+        space.claim(&[large]),
+        Err(SpaceShortage::Claimed(_))
+    ));
+    assert!(matches!(
+        space.claim(&[put(9 << 20)]),
+        Err(SpaceShortage::Full(_))
+    ));
     space.measure(&(Box::new(Pages::default) as PageGauge));
     assert_eq!(space.ledger.lock().unmeasured, 0);
 }
@@ -99,7 +111,10 @@ fn a_write_that_needs_the_space_of_the_write_ahead_log_waits_for_a_checkpoint() 
         ..Pages::default()
     };
     let space = small_volume(8 * MIB, files, pages);
-    assert!(matches!(space.claim(&[delete(1000)]), Err(Lack::InWal(_))));
+    assert!(matches!(
+        space.claim(&[delete(1000)]),
+        Err(SpaceShortage::InWal(_))
+    ));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::format::entry::Entry;
 use crate::storage::apply::MetadataChange;
-use crate::storage::disk_reserve::Demand;
+use crate::storage::disk_reserve::SpaceRequest;
 use crate::storage::{Applied, Effect};
 
 /// The copy's speed is unknown until it has done this much work: about 100 puts.
@@ -43,7 +43,7 @@ impl AppliedCounts {
             let mut hash = Xxh3Default::new();
             (self.outcomes, entry.log_id.index, outcome).hash(&mut hash);
             self.outcomes = hash.finish();
-            self.work += Demand::bytes_of(entry);
+            self.work += SpaceRequest::bytes_of(entry);
         }
         if let Some(change) = MetadataChange::of(entries, &self.applied) {
             change.update(&mut self.applied);

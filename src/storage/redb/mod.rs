@@ -34,7 +34,7 @@ use self::scan::metadata_records;
 use self::write::{apply_rows, correct_checksum, corrupt};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
-use super::disk_reserve::{self, Demand, PageGauge, Pages};
+use super::disk_reserve::{self, PageGauge, Pages, SpaceRequest};
 use super::pagination::{self, Collector};
 use super::running_checksum::Correction;
 use super::{
@@ -348,8 +348,7 @@ impl engine::StorageEngine for RedbEngine {
         }
         let records = metadata_change.records()?;
         self.require_space(entries)?;
-        let adds =
-            |entry: &Entry| matches!(&entry.payload, Payload::Normal(it) if Demand::of(it).adds);
+        let adds = |entry: &Entry| matches!(&entry.payload, Payload::Normal(it) if SpaceRequest::of(it).adds);
         let size_before_deletes = (!entries.iter().any(adds)).then(|| self.file_bytes());
         let mut outcomes = Vec::new();
         let written = self.write(|write| {
