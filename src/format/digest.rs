@@ -1,5 +1,5 @@
 //! The digest of a table: one number that depends on every byte of every row
-//! and on nothing else, so that two engines can be compared.
+//! and on nothing else, so that two backends can be compared.
 //!
 //! It is xxh3-128 over the rows in ascending byte order of their keys, each as
 //! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 detects corruption, not forgery; an

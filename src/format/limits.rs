@@ -1,6 +1,6 @@
 //! Limits of a write, whether it comes from a client or through another node.
 //!
-//! All members apply a log entry and all engines store it, so an invalid write is refused before it
+//! All members apply a log entry and all backends store it, so an invalid write is refused before it
 //! enters the log. A key to be deleted may have any length, so that the long keys of legacy data
 //! can be removed. In a batch, such keys still count toward the limits on keys and on bytes.
 //! Legacy data may also have the empty key, and keys with U+0000. Only `SetMulti` may set those.

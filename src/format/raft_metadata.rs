@@ -13,16 +13,16 @@ use serde::{Deserialize, Serialize};
 
 use super::compatibility;
 
-/// Key of the last applied log id in the metadata tables of both engines.
+/// Key of the last applied log id in the metadata tables of both backends.
 pub const LAST_APPLIED: &str = "last_applied_log";
-/// Key of the last membership in the metadata tables of both engines.
+/// Key of the last membership in the metadata tables of both backends.
 pub const LAST_MEMBERSHIP: &str = "last_membership";
 
-/// Key of the cluster's id in the metadata tables of both engines. The value is text, and exists
+/// Key of the cluster's id in the metadata tables of both backends. The value is text, and exists
 /// once the cluster has agreed on its id. Legacy nodes do not write this key, and ignore it.
 pub const CLUSTER: &str = "aspen_cluster";
 
-/// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
+/// Key of the cluster's feature level in the metadata tables of both backends, once it was raised.
 pub const FEATURE_LEVEL: &str = "aspen_feature_level";
 
 /// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. It

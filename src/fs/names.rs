@@ -126,7 +126,7 @@ impl DataDir {
         self.0.join(LIVE_UNFINISHED)
     }
 
-    /// The state machine of each engine, and the Raft log.
+    /// The state machine of each backend, and the Raft log.
     pub(crate) fn data_files(&self) -> [PathBuf; 4] {
         [
             self.sqlite(),

@@ -5,7 +5,7 @@
 //! A request passes `listener`, `middleware` and one of `routes`. `app_state` is what all routes
 //! share, and what the service updates.
 //!
-//! Nothing here depends on the engine. No line of the text log or the journal holds a key or a
+//! Nothing here depends on the backend. No line of the text log or the journal holds a key or a
 //! value.
 
 mod access;

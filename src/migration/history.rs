@@ -59,9 +59,9 @@ pub struct Record {
     pub started_at: String,
     /// When the copy was complete.
     pub completed_at: String,
-    /// Engine of the source: `redb` or `sqlite`.
+    /// Backend of the source: `redb` or `sqlite`.
     pub from: String,
-    /// Engine of the target.
+    /// Backend of the target.
     pub to: String,
     /// The source's path as it was given.
     #[serde(serialize_with = "as_text")]
@@ -133,8 +133,8 @@ impl RunInfo {
     }
 }
 
-/// The engine's name in a record.
-pub(super) fn engine_name(kind: Kind) -> &'static str {
+/// The backend's name in a record.
+pub(super) fn backend_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Sqlite => "sqlite",
         _ => "redb",

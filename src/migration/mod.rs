@@ -104,7 +104,7 @@ impl MigrationOptions {
 pub struct Prepared {
     storage: StorageLocation,
     /// The migration that made the SQLite state machine, in this start or an earlier one. `None`
-    /// for another engine, or if the database has no readable record.
+    /// for another backend, or if the database has no readable record.
     pub record: Option<Record>,
     /// Whether this start copied the state machine from redb to SQLite.
     pub migrated_now: bool,

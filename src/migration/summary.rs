@@ -32,7 +32,7 @@ pub(crate) struct DataSummary {
     pub(crate) state: PathBuf,
     pub(crate) log: PathBuf,
     /// By the content of `state`, whatever its name.
-    pub(crate) engine: Kind,
+    pub(crate) backend: Kind,
     pub(crate) keys: u64,
     /// The lengths of both files.
     pub(crate) bytes: u64,
@@ -64,7 +64,7 @@ impl DataSummary {
         };
         let log_bytes = durable::metadata(&log).map_or(0, |it| it.len());
         Ok(Some(Self {
-            engine: source.identity().kind,
+            backend: source.identity().kind,
             keys: source.rows()?,
             bytes: source.identity().length + log_bytes,
             applied: metadata.last_applied,
@@ -117,7 +117,7 @@ impl DataSummary {
     /// Verifies all checksums of a redb state machine. A write meanwhile can look like corruption, so a
     /// failure counts only if the file has not changed.
     pub(crate) fn corruption(&self) -> Option<MigrationError> {
-        if self.engine != Kind::Redb {
+        if self.backend != Kind::Redb {
             return None;
         }
         let modified = || {

@@ -132,9 +132,9 @@ fn convert_files(
         return Err(OfflineError::NoDirectory(dir.to_owned()).into());
     }
     let (target_kind, files_to_retire) = match arguments.for_legacy {
-        true => (rollback_to_legacy::engine_of(target), Vec::new()),
+        true => (rollback_to_legacy::backend_of(target), Vec::new()),
         false => (
-            other_engine(identity.kind, source, target)?,
+            other_backend(identity.kind, source, target)?,
             retired_later(source, target),
         ),
     };
@@ -200,9 +200,9 @@ fn check_view(
     Ok(())
 }
 
-/// The engine to which a source of `kind` is converted. Fails if a node would take the target for a
-/// file of the source's engine.
-fn other_engine(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolError> {
+/// The backend to which a source of `kind` is converted. Fails if a node would take the target for a
+/// file of the source's backend.
+fn other_backend(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolError> {
     match kind {
         Kind::Redb if target.ends_with(names::STATE_MACHINE_REDB) => {
             Err(ToolError::NamedLikeRedb(target.to_owned()))

@@ -30,8 +30,8 @@ pub(super) struct Output<'a> {
     arguments: &'a MigrateArguments,
     /// The Raft log that is made in addition, if the target is for the legacy release.
     legacy_log: Option<PathBuf>,
-    /// The engines of the source and of the target.
-    engines: Mutex<(Kind, Kind)>,
+    /// The backends of the source and of the target.
+    backends: Mutex<(Kind, Kind)>,
     bar: Mutex<Option<(Phase, ProgressBar)>>,
     /// Whether standard error is a terminal.
     has_terminal: bool,
@@ -39,8 +39,8 @@ pub(super) struct Output<'a> {
     failure: Mutex<Option<std::io::Error>>,
 }
 
-/// The name of an engine, spelled as in the guide.
-fn engine_name(kind: Kind) -> &'static str {
+/// The name of a backend, spelled as in the guide.
+fn backend_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Sqlite => "SQLite",
         _ => "redb",
@@ -60,7 +60,7 @@ impl<'a> Output<'a> {
         Self {
             arguments,
             legacy_log: arguments.for_legacy.then(legacy_log),
-            engines: Mutex::new((Kind::Redb, Kind::Sqlite)),
+            backends: Mutex::new((Kind::Redb, Kind::Sqlite)),
             bar: Mutex::new(None),
             has_terminal: std::io::stderr().is_terminal(),
             failure: Mutex::new(None),
@@ -117,10 +117,10 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Prints the heading, and remembers the engines for the later lines.
+    /// Prints the heading, and remembers the backends for the later lines.
     pub(super) fn begin(&self, from: Kind, to: Kind) {
-        *self.engines.lock() = (from, to);
-        let (from_label, to_label) = (engine_name(from), engine_name(to));
+        *self.backends.lock() = (from, to);
+        let (from_label, to_label) = (backend_name(from), backend_name(to));
         self.line("Aspen State Machine Migration Tool");
         self.line("===================================");
         // The spaces after the labels are exactly as in the guide, although the paths do not line
@@ -171,7 +171,7 @@ impl<'a> Output<'a> {
     }
 
     fn text_summary(&self, record: &Record) {
-        let (_, to) = *self.engines.lock();
+        let (_, to) = *self.backends.lock();
         let MigrateArguments { source, target, .. } = self.arguments;
         let is_verified = record.verified != Verified::None;
         self.line("");
@@ -244,8 +244,8 @@ impl<'a> Output<'a> {
 
 impl Observer for Output<'_> {
     fn event(&self, event: &MigrationEvent<'_>) {
-        let (from, to) = *self.engines.lock();
-        let (from, to) = (engine_name(from), engine_name(to));
+        let (from, to) = *self.backends.lock();
+        let (from, to) = (backend_name(from), backend_name(to));
         match event {
             MigrationEvent::Opening => {
                 self.line(&format!("[1/6] Opening source {from} database..."))

@@ -1,6 +1,6 @@
 //! Resources that a process can run out of: disk space, quota, file size, descriptors.
 //!
-//! This module defines, for all engines, which errors mean a lack of space and what to do about
+//! This module defines, for all backends, which errors mean a lack of space and what to do about
 //! them. [`prepare`] lets the process survive limits at which the kernel would otherwise kill it.
 
 pub mod memory;

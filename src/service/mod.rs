@@ -80,7 +80,7 @@ struct OpenStorage {
     /// The backend when it was opened. A live migration changes that of `state_machine`.
     backend: &'static str,
     /// The same state machine, if it is to be migrated while it serves.
-    live_engine: Option<Arc<LiveEngine>>,
+    live_backend: Option<Arc<LiveEngine>>,
     /// See [`raft::Options::waits_for_leader`]. The plan of the start decides it.
     waits_for_leader: bool,
 }

@@ -247,19 +247,19 @@ fn open_state_machine(
     dir: &DataDir,
     pool_size: u32,
 ) -> Result<OpenStorage, StorageError> {
-    let mut live_engine = None;
+    let mut live_backend = None;
     let state_machine: Arc<dyn StateMachine> = match files.begun {
         Begun::Prepared(prepared) => storage::open(&prepared, pool_size)?,
         Begun::Live(source) => {
-            let engine = Arc::new(LiveEngine::open(*source, dir, pool_size)?);
-            live_engine = Some(Arc::clone(&engine));
-            engine
+            let backend = Arc::new(LiveEngine::open(*source, dir, pool_size)?);
+            live_backend = Some(Arc::clone(&backend));
+            backend
         }
     };
     Ok(OpenStorage {
         backend: state_machine.backend(),
         state_machine,
-        live_engine,
+        live_backend,
         waits_for_leader: files.waits_for_leader,
     })
 }

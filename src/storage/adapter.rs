@@ -1,14 +1,14 @@
-//! Makes a [`StateMachine`] of every [`StorageEngine`]. Digest and scrub, with their checks, are written
+//! Makes a [`StateMachine`] of every [`StorageBackend`]. Digest and scrub, with their checks, are written
 //! here once for all of them.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::backend::{BackendFile, BackendWal, ReadSnapshot, SpeculativeApply, StorageBackend};
 use super::compaction::ReadLog;
 use super::digest::{Digesting, Scrub};
 use super::disk_reserve::{PageGauge, Pages};
-use super::engine::{EngineFile, EngineWal, ReadSnapshot, SpeculativeApply, StorageEngine};
 use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine,
@@ -24,8 +24,8 @@ use crate::statefile::reader::Metadata;
 /// So many small rows take less than a millisecond.
 const STEPS_PER_REST: u64 = 64;
 
-fn wal(engine: &impl StorageEngine) -> Option<&dyn EngineWal> {
-    engine.file()?.wal()
+fn wal(backend: &impl StorageBackend) -> Option<&dyn BackendWal> {
+    backend.file()?.wal()
 }
 
 /// The digests of `view`, and the sum of its pairs and idempotent writes.
@@ -42,7 +42,7 @@ fn read_whole(
 /// Compares `rows` with the checksum, unless the operator accepts them. Then renews the checksums of
 /// the pages, and makes that of the rows whole.
 fn settle_checksum(
-    file: &dyn EngineFile,
+    file: &dyn BackendFile,
     view: &dyn ReadSnapshot,
     metadata: &Metadata,
     rows: RowSum,
@@ -64,49 +64,49 @@ fn settle_checksum(
     Ok(())
 }
 
-impl<E: StorageEngine> StateMachine for E {
+impl<E: StorageBackend> StateMachine for E {
     fn backend(&self) -> &'static str {
         E::NAME
     }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
-        StorageEngine::read(self, query)
+        StorageBackend::read(self, query)
     }
 
     fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
-        StorageEngine::read_keys(self, range)
+        StorageBackend::read_keys(self, range)
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {
-        StorageEngine::expiries(self)
+        StorageBackend::expiries(self)
     }
 
     fn applied(&self) -> Applied {
-        StorageEngine::applied(self)
+        StorageBackend::applied(self)
     }
 
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
-        StorageEngine::apply_entries(self, entries)
+        StorageBackend::apply_entries(self, entries)
     }
 
     fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        StorageEngine::speculative(self)
+        StorageBackend::speculative(self)
     }
 
     fn finish_apply(&self) {
-        wal(self).into_iter().for_each(EngineWal::finish_apply);
+        wal(self).into_iter().for_each(BackendWal::finish_apply);
     }
 
     fn require_own_content(&self) -> Result<(), StorageError> {
-        wal(self).map_or(Ok(()), EngineWal::require_own_content)
+        wal(self).map_or(Ok(()), BackendWal::require_own_content)
     }
 
     fn pause(&self) -> Duration {
-        wal(self).map_or(Duration::ZERO, EngineWal::pause)
+        wal(self).map_or(Duration::ZERO, BackendWal::pause)
     }
 
     fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        self.file().map_or(Ok(None), EngineFile::persist)
+        self.file().map_or(Ok(None), BackendFile::persist)
     }
 
     fn relies_on_log(&self) -> bool {
@@ -114,7 +114,7 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        StorageEngine::write_snapshot(self, to)
+        StorageBackend::write_snapshot(self, to)
     }
 
     fn digest(
@@ -137,7 +137,7 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn has_checksum(&self) -> Result<bool, StorageError> {
-        let metadata = self.file().map(EngineFile::metadata).transpose()?;
+        let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.is_none_or(|it| it.checksum().coverage == Coverage::Whole))
     }
 
@@ -146,7 +146,7 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
-        let metadata = self.file().map(EngineFile::metadata).transpose()?;
+        let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.and_then(|it| it.accepted_at()))
     }
 
@@ -200,19 +200,19 @@ impl<E: StorageEngine> StateMachine for E {
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         snapshot_file::check(from, self.closing())?;
-        StorageEngine::install_verified_snapshot(self, from)
+        StorageBackend::install_verified_snapshot(self, from)
     }
 
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        StorageEngine::install_verified_snapshot(self, from)
+        StorageBackend::install_verified_snapshot(self, from)
     }
 
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        wal(self).map(EngineWal::checkpoint).transpose()
+        wal(self).map(BackendWal::checkpoint).transpose()
     }
 
     fn checkpoint_if_due(&self) -> Result<(), StorageError> {
-        wal(self).map_or(Ok(()), EngineWal::checkpoint_if_due)
+        wal(self).map_or(Ok(()), BackendWal::checkpoint_if_due)
     }
 
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
@@ -221,7 +221,7 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn sizes(&self) -> Sizes {
-        self.file().map(EngineFile::sizes).unwrap_or_default()
+        self.file().map(BackendFile::sizes).unwrap_or_default()
     }
 
     fn reclaimable(&self) -> Option<u64> {
@@ -236,6 +236,6 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn close(&self) -> Result<(), StorageError> {
-        StorageEngine::close(self)
+        StorageBackend::close(self)
     }
 }

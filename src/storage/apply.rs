@@ -1,4 +1,4 @@
-//! What each request does, written once for all engines.
+//! What each request does, written once for all backends.
 
 use super::Applied;
 use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCondition};
@@ -25,10 +25,10 @@ impl From<Outcome> for Effect {
     }
 }
 
-/// The pairs and the records of idempotent writes of an engine, inside its open transaction. Reads
+/// The pairs and the records of idempotent writes of a backend, inside its open transaction. Reads
 /// see earlier writes of the same transaction.
 pub(super) trait Rows {
-    /// The engine's error type.
+    /// The backend's error type.
     type Error;
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error>;
     fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;

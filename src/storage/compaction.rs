@@ -1,9 +1,9 @@
-//! The part of a compaction that the engines share. A live migration and a repair catch up in the
+//! The part of a compaction that the backends share. A live migration and a repair catch up in the
 //! same way.
 //!
-//! 1. The engine copies its live data into a new file, while it serves.
+//! 1. The backend copies its live data into a new file, while it serves.
 //! 2. The copy catches up: it gets the entries that were applied meanwhile, from the Raft log.
-//! 3. The engine stops applying, lets the copy catch up a last time, and syncs it.
+//! 3. The backend stops applying, lets the copy catch up a last time, and syncs it.
 //! 4. One rename replaces the file. Both files hold the same state, so a crash is safe at any point.
 //!    The next start removes whichever has the temporary name.
 

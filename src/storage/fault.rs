@@ -1,4 +1,4 @@
-//! What an error of an engine means for the node. SQLite and redb get the same responses.
+//! What an error of a backend means for the node. SQLite and redb get the same responses.
 
 use nix::libc;
 use rusqlite::ffi;
@@ -96,7 +96,7 @@ fn of_redb(error: &redb::Error) -> Option<Fault> {
     let cause = error.to_string();
     match error {
         redb::Error::Io(io) if io.raw_os_error() == Some(libc::EIO) => Some(Fault::MayPass(cause)),
-        // Another thread has met the error itself. The engine opens the file again.
+        // Another thread has met the error itself. The backend opens the file again.
         redb::Error::PreviousIo => Some(Fault::MayPass(cause)),
         redb::Error::Corrupted(_) | redb::Error::Io(_) => {
             (check_and_open::exit(error) == Exit::Data).then_some(Fault::Corruption(cause))

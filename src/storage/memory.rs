@@ -19,8 +19,8 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::{Mutex, RwLock};
 
 use super::apply::{MetadataChange, Rows, apply};
+use super::backend::{BackendFile, ReadSnapshot, StorageBackend};
 use super::digest::Digesting;
-use super::engine::{EngineFile, ReadSnapshot, StorageEngine};
 use super::pagination::{self, Collector};
 use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
 use crate::format::entry::Entry;
@@ -246,7 +246,7 @@ impl ReadSnapshot for MemoryState {
     }
 }
 
-impl StorageEngine for Memory {
+impl StorageBackend for Memory {
     const NAME: &'static str = "memory";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
@@ -345,7 +345,7 @@ impl StorageEngine for Memory {
         Ok(applied)
     }
 
-    fn file(&self) -> Option<&dyn EngineFile> {
+    fn file(&self) -> Option<&dyn BackendFile> {
         None
     }
 

@@ -21,9 +21,9 @@ pub mod log;
 
 mod adapter;
 mod apply;
+mod backend;
 mod compaction;
 mod digest;
-mod engine;
 pub(crate) mod enospc_retry;
 mod error;
 mod fault;
@@ -44,12 +44,12 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::apply::Effect;
+use self::backend::SpeculativeApply;
 pub(crate) use self::compaction::Follower;
 pub use self::compaction::ReadLog;
 pub use self::digest::Scrub;
 pub(crate) use self::digest::digest_file;
 use self::disk_reserve::{PageGauge, Pages};
-use self::engine::SpeculativeApply;
 pub use self::error::StorageError;
 pub(crate) use self::fault::Fault;
 pub use self::live::{CatchUp, LiveEngine};
@@ -95,7 +95,7 @@ pub struct Range {
 }
 
 /// The digests of a state machine at one moment. Nodes that have applied the same entries have the
-/// same digests, whatever their engine.
+/// same digests, whatever their backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateDigests {
     /// The last applied entry; `None` before the first.
@@ -139,7 +139,7 @@ pub struct Checkpoint {
 pub struct Sizes {
     /// The database; 0 for memory.
     pub database: u64,
-    /// The write-ahead log; `None` for an engine that has none.
+    /// The write-ahead log; `None` for a backend that has none.
     pub wal: Option<u64>,
 }
 
@@ -155,11 +155,11 @@ pub struct Work {
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.
 ///
-/// An engine implements `read` and `apply_entries`, of which `get`, `scan` and `apply` are short
+/// A backend implements `read` and `apply_entries`, of which `get`, `scan` and `apply` are short
 /// forms. One without ttls may implement these three instead; its watches then can repeat a change,
 /// and report the removal of a key that did not exist.
 pub trait StateMachine: Send + Sync {
-    /// The engine's name, as in the configuration.
+    /// The backend's name, as in the configuration.
     fn backend(&self) -> &'static str;
 
     /// The values of keys, in one consistent view, in the order of the keys. The list ends once the
@@ -231,7 +231,7 @@ pub trait StateMachine: Send + Sync {
         Ok(self.apply(entries)?.into_iter().map(Effect::from).collect())
     }
 
-    /// `None` if the engine cannot hold back a commit. Only for this crate. Does not access the disk.
+    /// `None` if the backend cannot hold back a commit. Only for this crate. Does not access the disk.
     #[doc(hidden)]
     fn speculative(&self) -> Option<&dyn SpeculativeApply> {
         None
@@ -241,7 +241,7 @@ pub trait StateMachine: Send + Sync {
     /// responses. Call it before the next `apply`.
     fn finish_apply(&self) {}
 
-    /// Checks that no other program has overwritten the file. The redb and memory engines do not
+    /// Checks that no other program has overwritten the file. The redb and memory backends do not
     /// implement this check.
     ///
     /// # Errors
@@ -258,7 +258,7 @@ pub trait StateMachine: Send + Sync {
 
     /// Makes the entries that were applied before the call durable, and returns the last entry that
     /// is certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to
-    /// be durable; the memory engine always does.
+    /// be durable; the memory backend always does.
     ///
     /// # Errors
     /// When the disk fails or is full.
@@ -277,7 +277,7 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Writes the live data into the empty file at `to`, as a closed SQLite database, whatever the
-    /// engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
+    /// backend. Reading and applying continue meanwhile. The file is not fsynced. Returns the
     /// applied state of the snapshot.
     ///
     /// # Errors
@@ -306,7 +306,7 @@ pub trait StateMachine: Send + Sync {
         Ok(true)
     }
 
-    /// Whether each page of the SQLite database has a checksum; `None` for another engine. If not,
+    /// Whether each page of the SQLite database has a checksum; `None` for another backend. If not,
     /// [`compact`](Self::compact) adds them. Does not access the disk.
     fn has_page_checksums(&self) -> Option<bool> {
         None
@@ -332,7 +332,7 @@ pub trait StateMachine: Send + Sync {
 
     /// Replaces the content of the state machine with the snapshot at `from`. Afterwards that file
     /// is gone, and the new content is durable. A crash leaves the old content or the new one. The
-    /// SQLite engine keeps its own records of migrations.
+    /// SQLite backend keeps its own records of migrations.
     ///
     /// # Errors
     /// When `from` is no state machine, or the disk fails. The old content stays, unless the disk
@@ -349,7 +349,7 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Moves the write-ahead log into the database and truncates it; `None` for
-    /// an engine that has none.
+    /// a backend that has none.
     ///
     /// # Errors
     /// When the disk fails, or readers use the write-ahead log for too long.
@@ -368,7 +368,7 @@ pub trait StateMachine: Send + Sync {
 
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
     /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
-    /// be purged during the call. Returns false for an engine without a file.
+    /// be purged during the call. Returns false for a backend without a file.
     ///
     /// # Errors
     /// When the disk fails or has no room for the copy, or another program uses the file. The
@@ -392,14 +392,14 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
-    /// fail afterwards. The memory engine saves nothing, and still answers `get` and `scan`.
+    /// fail afterwards. The memory backend saves nothing, and still answers `get` and `scan`.
     ///
     /// # Errors
     /// When the file cannot be written; nothing durable is lost by it.
     fn close(&self) -> Result<(), StorageError>;
 }
 
-/// Opens the state machine. The SQLite engine keeps at most `pool_size` read connections.
+/// Opens the state machine. The SQLite backend keeps at most `pool_size` read connections.
 ///
 /// # Errors
 /// When the file cannot be opened, is no state machine, or is itself a mount point.
@@ -411,8 +411,8 @@ pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>
         return Err(StorageError::Mounted(path.to_path_buf()));
     }
     Ok(match prepared.storage() {
-        StorageLocation::Sqlite(path) => Arc::new(sqlite::SqliteEngine::open(path, pool_size)?),
-        StorageLocation::Redb(path) => Arc::new(redb::RedbEngine::open(path)?),
+        StorageLocation::Sqlite(path) => Arc::new(sqlite::SqliteBackend::open(path, pool_size)?),
+        StorageLocation::Redb(path) => Arc::new(redb::RedbBackend::open(path)?),
         StorageLocation::Memory(snapshot) => Arc::new(memory::Memory::open(snapshot)?),
     })
 }

@@ -1,4 +1,4 @@
-//! Limits how many pairs or values one read returns. All engines use this code.
+//! Limits how many pairs or values one read returns. All backends use this code.
 
 use std::ops::Bound;
 

@@ -1,4 +1,4 @@
-//! Keeps a file's [checksum](crate::format::checksum) in step with its rows, for both engines.
+//! Keeps a file's [checksum](crate::format::checksum) in step with its rows, for both backends.
 //!
 //! The hash of an old row is taken from the row as it is read. So a write over a corrupt row does
 //! not heal the sum: a condition may have been decided by that row.

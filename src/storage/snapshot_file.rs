@@ -1,5 +1,5 @@
 //! Snapshots as files, which are always SQLite databases. Checks a snapshot before it is installed,
-//! and builds one from the rows of the redb or memory engine.
+//! and builds one from the rows of the redb or memory backend.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use common::node::{Launch, get, node_on};
 use common::seed::one_of;
 use common::{Run, convert, ctl_command, finished, listing};
 
-const ENGINES: [(&str, &str); 2] = [
+const BACKENDS: [(&str, &str); 2] = [
     ("sqlite", "state-machine.db"),
     ("redb", "state-machine.redb"),
 ];
@@ -70,7 +70,7 @@ fn assert_degraded(dir: &Path, address: SocketAddr) {
 /// Regression: the backup was "verified", and a compaction gave the wrong value new checksums.
 #[test]
 fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
-    for (backend, file) in one_of(ENGINES) {
+    for (backend, file) in one_of(BACKENDS) {
         let dir = filled(backend);
         let (file, backups) = (dir.join("data").join(file), listing(&dir.join("backups")));
         flip_bit(&file);
@@ -200,7 +200,7 @@ fn writes_around_the_key(address: SocketAddr) -> [u16; 3] {
 
 #[test(slow)]
 fn a_write_that_is_the_first_to_meet_a_corrupt_page_blocks_later_ones() {
-    for (backend, file) in one_of(ENGINES) {
+    for (backend, file) in one_of(BACKENDS) {
         let dir = filled(backend);
         zero_page(&dir.join("data").join(file));
         let mut node = launch(&dir, backend).start();
@@ -234,7 +234,7 @@ fn an_edit_that_changes_the_header_can_be_accepted() {
 
 #[test(slow)]
 fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
-    for (backend, file) in one_of(ENGINES) {
+    for (backend, file) in one_of(BACKENDS) {
         let dir = filled(backend);
         let file = dir.join("data").join(file);
         zero_page(&file);
@@ -268,7 +268,7 @@ fn a_file_that_the_previous_release_has_written_to_is_intact_and_keeps_a_checksu
     let Some(previous) = common::previous_release::previous_release() else {
         return;
     };
-    for (backend, file) in one_of(ENGINES) {
+    for (backend, file) in one_of(BACKENDS) {
         let dir = filled(backend);
         let old = common::node::bare_node_of(&previous).env("ASPEN_DATA_DIR", dir.join("data"));
         let old = old.env("ASPEN_HTTP_ADDR", "127.0.0.1:0");

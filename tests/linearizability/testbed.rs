@@ -339,9 +339,9 @@ impl Testbed {
         self.slots.remove(&id);
     }
 
-    /// Has a node that is stopped begin with the other engine: what it holds is
+    /// Has a node that is stopped begin with the other backend: what it holds is
     /// brought to redb by hand, and to SQLite by its next start.
-    pub(crate) fn change_engine(&mut self, id: u64) {
+    pub(crate) fn change_backend(&mut self, id: u64) {
         let data = self.data(id);
         let slot = self.slots.get_mut(&id).unwrap();
         assert!(slot.running.is_none());

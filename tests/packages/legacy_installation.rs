@@ -159,9 +159,9 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
         "systemctl restart aspen-node",
     ];
     for back in [from_backup, by_conversion] {
-        for (commands, engine) in [(&back, "redb"), (&forward, "sqlite")] {
+        for (commands, backend) in [(&back, "redb"), (&forward, "sqlite")] {
             follow(&host, DATA, commands);
-            assert!(host.ok(HEALTH).contains(engine));
+            assert!(host.ok(HEALTH).contains(backend));
             assert_eq!(host.ok("aspenctl get later"), "kept");
         }
     }

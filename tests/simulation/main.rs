@@ -1,7 +1,7 @@
 //! Deterministic simulation: hours of faults in minutes. A cluster runs in one thread, with a
 //! simulated network, clock and disks for the Raft log. Everything else is real.
 //!
-//! The nodes are [`aspen::raft::Node`], with their engines, their Raft log in redb and their peer
+//! The nodes are [`aspen::raft::Node`], with their backends, their Raft log in redb and their peer
 //! protocol. turmoil's network replaces TCP, and the disk loses unsynced data at a power cut.
 //! Nothing in a run depends on real time or on another thread, so the printed seed repeats a run
 //! exactly:

@@ -205,7 +205,7 @@ impl World {
         }
     }
 
-    /// So many nodes, of any engines.
+    /// So many nodes, of any backends.
     fn form(&mut self, nodes: Option<u64>) {
         let any = if self.rng.random_ratio(1, 4) { 5 } else { 3 };
         let count = nodes.unwrap_or(any);

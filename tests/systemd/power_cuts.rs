@@ -6,7 +6,7 @@ use common::load::{Writer, sleep_up_to, times, under_load, writers};
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
 
-/// A cluster of both engines, which has run for a moment.
+/// A cluster of both backends, which has run for a moment.
 fn cluster(network: &Network) -> Cluster {
     let cluster = Cluster::legacy(network);
     for id in [1, 2] {

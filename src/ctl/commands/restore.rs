@@ -453,7 +453,7 @@ fn stored_address(dir: &DataDir, data: Option<DataSummary>, id: u64) -> Option<S
 }
 
 /// Whether the state machine in `dir` is the snapshot whose last entry is `snapshot`. This command
-/// does not know the node's engine, so it reads the file of each engine.
+/// does not know the node's backend, so it reads the file of each backend.
 fn is_installed(dir: &DataDir, snapshot: LogId) -> Result<bool, CtlError> {
     for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
         if durable::exists(&path) {

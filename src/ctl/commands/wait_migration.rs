@@ -71,7 +71,7 @@ pub(crate) fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Waits until the node serves and does not migrate. Returns its engine.
+/// Waits until the node serves and does not migrate. Returns its backend.
 pub(crate) fn until_settled(
     client: &Client,
     endpoint: &str,

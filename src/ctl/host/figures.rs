@@ -31,19 +31,19 @@ pub(super) fn seconds_for_copy(data: &DataSummary) -> u64 {
 
 pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     let dir = parent(&data.state);
-    let engine = if data.engine == Kind::Sqlite {
+    let backend = if data.backend == Kind::Sqlite {
         "sqlite"
     } else {
         "redb"
     };
     let keys = output::keys(HumanCount(data.keys));
     let text = format!(
-        "{keys} on {engine}, {} in {}",
+        "{keys} on {backend}, {} in {}",
         DecimalBytes(data.bytes),
         dir.display()
     );
     let fields = json!({
-        "data_dir": dir.display().to_string(), "backend": engine, "keys": data.keys, "bytes": data.bytes,
+        "data_dir": dir.display().to_string(), "backend": backend, "keys": data.keys, "bytes": data.bytes,
     });
     sheet.add("data", &text, fields);
 }

@@ -43,7 +43,7 @@ pub(super) fn config(text: &str) -> LoadedConfig {
 }
 
 /// The state machine of a cluster with these members.
-pub(super) fn data(engine: Kind, members: &[u64]) -> DataSummary {
+pub(super) fn data(backend: Kind, members: &[u64]) -> DataSummary {
     let mut membership = Membership::default();
     for id in members {
         let addr = format!("10.0.0.{id}:7000");
@@ -52,7 +52,7 @@ pub(super) fn data(engine: Kind, members: &[u64]) -> DataSummary {
     DataSummary {
         state: "/data/state-machine".into(),
         log: "/data/raft-log".into(),
-        engine,
+        backend,
         keys: 700,
         bytes: 3_000_000,
         applied: None,

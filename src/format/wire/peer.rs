@@ -193,7 +193,7 @@ pub enum Call {
 pub struct MemberCondition {
     /// Its release.
     pub version: String,
-    /// Its engine.
+    /// Its backend.
     pub backend: String,
     /// The last entry that it has applied.
     pub applied: Option<u64>,

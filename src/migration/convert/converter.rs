@@ -261,7 +261,7 @@ impl<'a> Converter<'a> {
 }
 
 /// Makes the copy. If the sorted rows cannot be read, or differ from the rows that the source's
-/// engine reads, starts again and lets the engine read all rows. Also returns the sum of the pairs.
+/// backend reads, starts again and lets the backend read all rows. Also returns the sum of the pairs.
 pub(super) fn write_copy(
     source: &mut Source,
     rows: u64,

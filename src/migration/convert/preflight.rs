@@ -46,7 +46,7 @@ pub enum FreeSpace {
 pub struct PlannedWrites<'a> {
     /// The copy's path.
     pub target: &'a Path,
-    /// The copy's engine.
+    /// The copy's backend.
     pub kind: Kind,
     /// The backup, when one is made.
     pub backup: Option<BackupKind>,

@@ -41,15 +41,15 @@ pub(crate) enum LegacyLimit {
     ValueSize { snapshot_bytes: u64 },
 }
 
-/// The limits that such data meets or may meet on the legacy backend `engine`.
-pub(crate) fn limits(engine: Kind, data: DataShape) -> Vec<LegacyLimit> {
+/// The limits that such data meets or may meet on the legacy `backend`.
+pub(crate) fn limits(backend: Kind, data: DataShape) -> Vec<LegacyLimit> {
     let DataShape {
         snapshot_bytes,
         members,
         most_pairs,
     } = data;
     let mut limits = Vec::new();
-    if engine == Kind::Sqlite {
+    if backend == Kind::Sqlite {
         limits.push(LegacyLimit::PairsPerWrite { most_pairs });
     } else {
         limits.push(LegacyLimit::RedbSnapshot);
@@ -60,7 +60,7 @@ pub(crate) fn limits(engine: Kind, data: DataShape) -> Vec<LegacyLimit> {
             members,
         });
     }
-    if engine == Kind::Sqlite && snapshot_bytes > MAX_SQLITE_VALUE_BYTES {
+    if backend == Kind::Sqlite && snapshot_bytes > MAX_SQLITE_VALUE_BYTES {
         limits.push(LegacyLimit::ValueSize { snapshot_bytes });
     }
     limits
@@ -136,13 +136,13 @@ mod tests {
 
     #[test]
     fn a_limit_is_exceeded_only_beyond_its_last_allowed_value() {
-        let exceeded = |engine, snapshot_bytes, members, most_pairs| -> Vec<bool> {
+        let exceeded = |backend, snapshot_bytes, members, most_pairs| -> Vec<bool> {
             let data = DataShape {
                 snapshot_bytes,
                 members,
                 most_pairs,
             };
-            let limits = limits(engine, data).into_iter();
+            let limits = limits(backend, data).into_iter();
             limits.map(LegacyLimit::is_exceeded).collect()
         };
         let sqlite = Kind::Sqlite;

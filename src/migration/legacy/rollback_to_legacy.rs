@@ -47,10 +47,10 @@ pub(crate) struct Inspection {
     pub(crate) limits: Vec<LegacyLimit>,
 }
 
-/// Checks the state machine `source` and its log, for the legacy backend `engine`. Reads all rows.
+/// Checks the state machine `source` and its log, for the legacy `backend`. Reads all rows.
 pub(crate) fn inspect(
     source: &Path,
-    engine: Kind,
+    backend: Kind,
     control: &Control<'_>,
 ) -> Result<Inspection, MigrationError> {
     let mut opened = Source::open(source, control.stop.clone())?;
@@ -67,7 +67,7 @@ pub(crate) fn inspect(
     Ok(Inspection {
         log,
         snapshot_bytes: data.snapshot_bytes,
-        limits: limits(engine, data),
+        limits: limits(backend, data),
     })
 }
 
@@ -168,7 +168,7 @@ impl CheckedLog {
 }
 
 /// The backend of the legacy release for which `target` is meant. Its name decides.
-pub(crate) fn engine_of(target: &Path) -> Kind {
+pub(crate) fn backend_of(target: &Path) -> Kind {
     match target.ends_with(names::STATE_MACHINE_SQLITE) {
         true => Kind::Sqlite,
         false => Kind::Redb,
@@ -178,7 +178,7 @@ pub(crate) fn engine_of(target: &Path) -> Kind {
 /// The Raft log that a legacy node opens with the state machine `target`.
 #[must_use]
 pub fn log_of(target: &Path) -> PathBuf {
-    durable::parent(target).join(match engine_of(target) {
+    durable::parent(target).join(match backend_of(target) {
         Kind::Sqlite => names::LEGACY_SQLITE_LOG,
         _ => names::RAFT_LOG,
     })

@@ -33,7 +33,7 @@ pub(crate) struct LogAndState {
 }
 
 impl LogAndState {
-    /// Compares positions, last writes and clusters. `backend` is the state machine's engine.
+    /// Compares positions, last writes and clusters. `backend` stores the state machine.
     pub(crate) fn mismatch(&self, backend: Backend) -> Option<LogMismatch> {
         let expected = after(self.purged);
         if let Some(first) = self.first.filter(|first| first.index > expected) {

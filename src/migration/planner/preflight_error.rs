@@ -115,7 +115,7 @@ pub(crate) enum LogMismatch {
 /// The two files of a node, for the commands in a message.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeFiles {
-    /// The engine of `state`, which a migration may yet change.
+    /// The backend of `state`, which a migration may yet change.
     pub(crate) backend: Backend,
     pub(crate) state: PathBuf,
     pub(crate) log: PathBuf,

@@ -1,7 +1,7 @@
 //! Corruption of the state machine, from its finding to its end.
 //!
 //! - `state` knows whether the node is corrupt. [`Fault`](crate::storage::Fault) decides which errors
-//!   of an engine make it so, and `scrubber` looks for corruption that no request has met.
+//!   of a backend make it so, and `scrubber` looks for corruption that no request has met.
 //! - `serving_rules` decides what a corrupt node may answer.
 //! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
 //! - `error` is the error of a request that is refused because of corruption.

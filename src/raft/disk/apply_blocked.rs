@@ -171,7 +171,7 @@ impl ApplyCondition {
                     self.corruption.note_passed(&cause);
                     Ok(done)
                 }
-                // The fault was a failed sync, after which an engine refuses all work.
+                // The fault was a failed sync, after which a backend refuses all work.
                 Err(StorageError::Closed) => Err(StorageError::File {
                     path: "the state machine".into(),
                     source: io::Error::other(format!("a sync has failed: {cause}")),

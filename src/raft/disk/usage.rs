@@ -40,7 +40,7 @@ pub(crate) struct DiskUsageReader {
 }
 
 impl DiskUsageReader {
-    /// The engine of the state machine.
+    /// The backend of the state machine.
     pub(crate) fn backend(&self) -> &'static str {
         self.state_machine.backend()
     }

@@ -187,7 +187,7 @@ impl Node {
     }
 
     /// Finds out what would keep the next start from migrating this node's data to SQLite.
-    /// `None` if the engine is not redb.
+    /// `None` if the backend is not redb.
     ///
     /// # Errors
     /// When the state machine fails.

@@ -201,7 +201,7 @@ impl Node {
         })))
     }
 
-    /// Checkpoints and truncates SQLite's write-ahead log; `None` on the other engines.
+    /// Checkpoints and truncates SQLite's write-ahead log; `None` on the other backends.
     ///
     /// # Errors
     /// When a reader blocks the checkpoint, the disk is full, or the state machine fails.

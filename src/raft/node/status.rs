@@ -62,7 +62,7 @@ pub struct RaftStatus {
     /// Milliseconds since a majority last answered this leader. `None` if this node does not lead,
     /// or if no majority has answered yet.
     pub quorum_age_ms: Option<u64>,
-    /// The engine.
+    /// The backend.
     pub backend: &'static str,
     /// The sizes of the state machine.
     pub sizes: Sizes,

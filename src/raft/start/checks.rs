@@ -25,10 +25,10 @@ fn configured(options: &Options) -> ConfiguredNode {
     }
 }
 
-/// The files of a node with this `log`, whose state machine has the `engine` of this name.
-pub(super) fn files(log: &Path, engine: &str) -> NodeFiles {
+/// The files of a node with this `log`, whose state machine is stored by the named backend.
+pub(super) fn files(log: &Path, backend_name: &str) -> NodeFiles {
     let dir = DataDir::new(durable::parent(log));
-    let (backend, state) = match engine {
+    let (backend, state) = match backend_name {
         "sqlite" => (Backend::Sqlite, dir.sqlite()),
         "redb" => (Backend::Redb, dir.redb()),
         _ => (Backend::Memory, dir.memory_snapshot()),

@@ -409,7 +409,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         }
     }
 
-    /// The snapshot was received and checked in `network/snapshot.rs`. The engine replaces its data
+    /// The snapshot was received and checked in `network/snapshot.rs`. The backend replaces its data
     /// with the snapshot; for SQLite, see `src/storage/sqlite/snapshot.rs`.
     async fn install_snapshot(
         &mut self,

@@ -39,7 +39,7 @@ use crate::telemetry::events;
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
 impl Lifecycle {
-    /// Call it once the log is replayed, and before clients are served. Without a live engine, the
+    /// Call it once the log is replayed, and before clients are served. Without a live backend, the
     /// replay has finished what an earlier start may have begun.
     pub(in crate::service) async fn start_live_migration(
         &self,
@@ -47,7 +47,7 @@ impl Lifecycle {
         node: &Node,
         storage: &OpenStorage,
     ) -> Result<(), NodeError> {
-        let is_live = storage.live_engine.is_some();
+        let is_live = storage.live_backend.is_some();
         if is_live || !storage.state_machine.relies_on_log() {
             let dir = locked.dir().clone();
             let marked = blocking(move || live::mark_unfinished(&dir, is_live)).await;
@@ -55,7 +55,7 @@ impl Lifecycle {
                 .map_err(|_| NodeError::Bug)?
                 .map_err(MigrationError::from)?;
         }
-        let Some(engine) = storage.live_engine.clone() else {
+        let Some(backend) = storage.live_backend.clone() else {
             return Ok(());
         };
         let worker = LiveWorker {
@@ -64,7 +64,7 @@ impl Lifecycle {
             configuration: Arc::clone(&self.configuration),
             locked: Arc::clone(locked),
             node: node.clone(),
-            engine,
+            backend,
             app_state: self.app_state.clone(),
             stop: Arc::clone(&self.stop),
         };
@@ -96,7 +96,7 @@ struct LiveWorker {
     configuration: Arc<Configuration>,
     locked: Arc<LockedDir>,
     node: Node,
-    engine: Arc<LiveEngine>,
+    backend: Arc<LiveEngine>,
     app_state: AppState,
     stop: Arc<AtomicBool>,
     /// Dropped last, since that tells a stop that the other handles are released.
@@ -131,7 +131,7 @@ impl LiveWorker {
             stop: Arc::clone(&self.stop),
         };
         let mut options = migration_options(&self.configuration.loaded);
-        let commit = self.engine.source_commit;
+        let commit = self.backend.source_commit;
         let copy = match published {
             Some(copy) => copy,
             None if is_retry => {
@@ -161,13 +161,13 @@ impl LiveWorker {
                 durable::hold_point("catch up", &self.locked.dir().sqlite());
             },
         };
-        self.engine.switch_to(copy, how)?;
+        self.backend.switch_to(copy, how)?;
         live::mark_unfinished(self.locked.dir(), false).map_err(MigrationError::from)?;
         if let Some(record) = &copy.record {
             self.app_state.set_migration(record.clone());
         }
         self.reporter.completed(copy);
-        events::storage_initialized(self.engine.backend());
+        events::storage_initialized(self.backend.backend());
         Ok(())
     }
 
@@ -175,7 +175,7 @@ impl LiveWorker {
     fn report_progress(&self) {
         let elapsed = self.reporter.began.elapsed();
         let share = self.configuration.throttle.percent();
-        let client_work = self.engine.work_served();
+        let client_work = self.backend.work_served();
         let mut progress = self.reporter.progress.lock();
         progress.estimate(elapsed, share, client_work);
         let now = progress.for_serving_node();

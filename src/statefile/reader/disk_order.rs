@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 
 use super::check_trees::Trees;
 use super::merge_sort::{Sorted, Sorter, require_room};
-use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
+use super::{Reader, RowSink, Source, SourceError, StopScan, Unsortable};
 use crate::format::redb::leaves::Leaf;
 use crate::format::redb::tables;
 use crate::fs::durable;
@@ -43,8 +43,8 @@ pub(super) enum Sorting {
 impl Source {
     /// Makes the integrity check sort the rows in `dir`, if that makes reading faster.
     pub(crate) fn sort_in(&mut self, dir: &Path) {
-        let is_needless = match (&self.engine, &self.overlay) {
-            (Engine::Sqlite(reader), _) => !reader.is_worth_sorting(),
+        let is_needless = match (&self.reader, &self.overlay) {
+            (Reader::Sqlite(reader), _) => !reader.is_worth_sorting(),
             (_, overlay) => overlay.as_ref().is_none_or(Overlay::fits_into_memory),
         };
         if !is_needless {
@@ -55,9 +55,9 @@ impl Source {
     /// Bytes that the sorted rows take on the disk, or will take at most.
     pub(crate) fn sorting_bytes(&self) -> u64 {
         match &self.sorting {
-            Sorting::Wanted(_) => match &self.engine {
-                Engine::Sqlite(reader) => reader.sorted_at_most().unwrap_or(self.identity.length),
-                Engine::Redb(_) => self.identity.length,
+            Sorting::Wanted(_) => match &self.reader {
+                Reader::Sqlite(reader) => reader.sorted_at_most().unwrap_or(self.identity.length),
+                Reader::Redb(_) => self.identity.length,
             },
             Sorting::Done(sorted) => sorted.bytes(),
             Sorting::Needless | Sorting::LeftToEngine(_) => 0,
@@ -103,8 +103,8 @@ impl Source {
     /// redb file are sorted, every page in use has also been verified.
     pub(crate) fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
-            let sorted = match (&self.engine, self.trees()) {
-                (Engine::Sqlite(reader), _) => {
+            let sorted = match (&self.reader, self.trees()) {
+                (Reader::Sqlite(reader), _) => {
                     reader.sort(dir, &|| self.stop.load(Ordering::Relaxed))
                 }
                 (_, Some(trees)) => sorted_leaves(&trees, dir),

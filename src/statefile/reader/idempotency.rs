@@ -1,7 +1,7 @@
 //! The idempotent writes that a source remembers.
 
 use super::error::EngineError;
-use super::{Engine, IdempotentSink, Source, SourceError, StopScan};
+use super::{IdempotentSink, Reader, Source, SourceError, StopScan};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::redb::tables;
 
@@ -19,13 +19,13 @@ impl Source {
                 Err(StopScan)
             }
         };
-        match &self.engine {
-            Engine::Sqlite(reader) => reader.scan_idempotency(&mut checked)?,
-            Engine::Redb(engine) => {
+        match &self.reader {
+            Reader::Sqlite(reader) => reader.scan_idempotency(&mut checked)?,
+            Reader::Redb(reader) => {
                 if self.rows_of(tables::IDEMPOTENCY)? == 0 {
                     return Ok(());
                 }
-                match engine.scan_idempotency(tables::IDEMPOTENCY, &mut checked) {
+                match reader.scan_idempotency(tables::IDEMPOTENCY, &mut checked) {
                     Ok(()) | Err(EngineError::Stopped) => {}
                     Err(error) => return Err(self.corrupt(error)),
                 }

@@ -69,7 +69,7 @@ impl StopScan {
 }
 
 #[derive(Debug)]
-enum Engine {
+enum Reader {
     Redb(RedbReader),
     Sqlite(SqliteReader),
 }
@@ -168,21 +168,21 @@ impl LockedSource {
     /// # Errors
     /// When it cannot be read, is corrupt, is no file of Aspen, or a stop was requested.
     pub fn open(self) -> Result<Source, SourceError> {
-        let engine = match self.trees() {
-            None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
+        let opened = match self.trees() {
+            None => SqliteReader::open(&self.path).map(Reader::Sqlite)?,
             Some(trees) => {
                 let failed = |error| unless_stopped(&self.stop, trees.explain(error));
                 trees.require_newest_commit().map_err(failed)?;
                 let pages = trees.overlay.clone();
                 let read = move |at, page: &mut [u8]| pages.read_page(at, page);
                 let reader = RedbReader::open(&self.path, &self.file, self.commit, read);
-                Engine::Redb(reader.map_err(failed)?)
+                Reader::Redb(reader.map_err(failed)?)
             }
         };
         Ok(Source {
             path: self.path,
             identity: self.identity,
-            engine,
+            reader: opened,
             overlay: self.overlay,
             stop: self.stop,
             commit: self.commit,
@@ -198,7 +198,7 @@ impl LockedSource {
 pub struct Source {
     path: PathBuf,
     identity: Identity,
-    engine: Engine,
+    reader: Reader,
     overlay: Option<Overlay>,
     stop: Arc<AtomicBool>,
     commit: CommitChoice,
@@ -299,7 +299,7 @@ impl Source {
     }
 
     fn check(&mut self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
-        let Engine::Sqlite(reader) = &self.engine else {
+        let Reader::Sqlite(reader) = &self.reader else {
             let checked = self.check_redb(role, leaf_check);
             return checked.map_err(|error| unless_stopped(&self.stop, error));
         };
@@ -374,9 +374,9 @@ impl Source {
     /// # Errors
     /// When they cannot be counted.
     pub fn rows(&self) -> Result<u64, SourceError> {
-        match &self.engine {
-            Engine::Sqlite(reader) => Ok(reader.rows()?),
-            Engine::Redb(_) => self.rows_of(tables::KV),
+        match &self.reader {
+            Reader::Sqlite(reader) => Ok(reader.rows()?),
+            Reader::Redb(_) => self.rows_of(tables::KV),
         }
     }
 
@@ -392,9 +392,9 @@ impl Source {
 
     /// Like [`metadata`](Self::metadata), in a time that does not depend on the number of keys.
     pub(crate) fn metadata_without_ttls(&self) -> Result<Metadata, SourceError> {
-        let records = match &self.engine {
-            Engine::Sqlite(reader) => reader.meta()?,
-            Engine::Redb(engine) => engine
+        let records = match &self.reader {
+            Reader::Sqlite(reader) => reader.meta()?,
+            Reader::Redb(reader) => reader
                 .read_meta(tables::META)
                 .map_err(|error| self.corrupt(error))?,
         };
@@ -409,10 +409,10 @@ impl Source {
     }
 
     pub(crate) fn expiries(&self) -> Result<Expiries, SourceError> {
-        match &self.engine {
-            Engine::Sqlite(reader) => Ok(reader.expiries()?),
-            Engine::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => Ok(Expiries::new()),
-            Engine::Redb(engine) => engine
+        match &self.reader {
+            Reader::Sqlite(reader) => Ok(reader.expiries()?),
+            Reader::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => Ok(Expiries::new()),
+            Reader::Redb(reader) => reader
                 .read_expiries(tables::EXPIRY)
                 .map_err(|error| self.corrupt(error)),
         }
@@ -420,10 +420,10 @@ impl Source {
 
     /// Hands every row to `sink`, in key order, until it returns [`StopScan`].
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
-        match (&self.sorting, &self.engine) {
+        match (&self.sorting, &self.reader) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
-            (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
-            (_, Engine::Redb(engine)) => match engine.scan_from(tables::KV, "", sink) {
+            (_, Reader::Sqlite(reader)) => Ok(reader.scan(sink)?),
+            (_, Reader::Redb(reader)) => match reader.scan_from(tables::KV, "", sink) {
                 Ok(()) | Err(EngineError::Stopped) => Ok(()),
                 Err(error) => Err(self.corrupt(error)),
             },
@@ -435,9 +435,9 @@ impl Source {
     /// # Errors
     /// When it cannot be read.
     pub fn get(&self, key: &str) -> Result<Option<String>, SourceError> {
-        match &self.engine {
-            Engine::Sqlite(reader) => Ok(reader.get(key)?),
-            Engine::Redb(engine) => engine
+        match &self.reader {
+            Reader::Sqlite(reader) => Ok(reader.get(key)?),
+            Reader::Redb(reader) => reader
                 .get(tables::KV, key)
                 .map_err(|error| self.corrupt(error)),
         }
@@ -448,16 +448,16 @@ impl Source {
     /// # Errors
     /// When it cannot be read.
     pub fn newest_record(&self) -> Result<Option<String>, SourceError> {
-        match &self.engine {
-            Engine::Sqlite(reader) => Ok(reader.newest_record()?),
+        match &self.reader {
+            Reader::Sqlite(reader) => Ok(reader.newest_record()?),
             _ => Ok(None),
         }
     }
 
     /// A handle with which another thread can end a long SQLite statement; `None` for redb.
     pub(crate) fn interrupter(&self) -> Option<rusqlite::InterruptHandle> {
-        match &self.engine {
-            Engine::Sqlite(reader) => Some(reader.interrupter()),
+        match &self.reader {
+            Reader::Sqlite(reader) => Some(reader.interrupter()),
             _ => None,
         }
     }

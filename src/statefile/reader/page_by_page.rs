@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::error::EngineError;
 use super::redb::RedbReader;
-use super::{Engine, FileRole, LockedSource, RowSink, Source, SourceError, unless_stopped};
+use super::{FileRole, LockedSource, Reader, RowSink, Source, SourceError, unless_stopped};
 use crate::format::redb::header::Header;
 use crate::format::redb::tables;
 
@@ -22,7 +22,7 @@ impl LockedSource {
                 let verified = trees.require_not_torn();
                 verified.map_err(|error| unless_stopped(&source.stop, error))?;
             }
-            source.engine = Engine::Redb(RedbReader::direct(
+            source.reader = Reader::Redb(RedbReader::direct(
                 &source.path,
                 &source.file,
                 source.commit,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::lock::require_readable_sqlite;
 use super::redb::{EntryScan, RedbReader};
-use super::{CommitChoice, Engine, FileRole, LockedSource, Source, SourceError, identify};
+use super::{CommitChoice, FileRole, LockedSource, Reader, Source, SourceError, identify};
 use crate::format::Kind;
 
 /// The table of a legacy node's `metadata.redb`: from the node's id to a record.
@@ -34,7 +34,7 @@ impl Source {
             unopened.commit = CommitChoice::BeforeTorn;
         }
         let mut source = unopened.open()?;
-        if let Engine::Redb(reader) = &mut source.engine {
+        if let Reader::Redb(reader) = &mut source.reader {
             *reader = RedbReader::direct(path, &source.file, source.commit)?;
         }
         Ok(source)
@@ -46,7 +46,7 @@ impl Source {
 pub(crate) fn legacy_node_ids(metadata: &Path) -> Vec<u64> {
     let mut found = Vec::new();
     if let Ok(source) = Source::unlocked(metadata)
-        && let Engine::Redb(reader) = &source.engine
+        && let Reader::Redb(reader) = &source.reader
     {
         let _ = reader.scan_entries(NODE_METADATA, EntryScan::From(0), &mut |id, record| {
             // A record ends with the time of its last change.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::error::EngineError;
 use super::redb::{EntryScan, RedbReader};
-use super::{Engine, EntrySink, Source, SourceError};
+use super::{EntrySink, Reader, Source, SourceError};
 use crate::format::redb::tables;
 
 impl Source {
@@ -33,9 +33,9 @@ impl Source {
     }
 
     fn redb(&self) -> Result<&RedbReader, SourceError> {
-        match &self.engine {
-            Engine::Redb(engine) => Ok(engine),
-            Engine::Sqlite(_) => Err(SourceError::sqlite_for_redb(&self.path)),
+        match &self.reader {
+            Reader::Redb(reader) => Ok(reader),
+            Reader::Sqlite(_) => Err(SourceError::sqlite_for_redb(&self.path)),
         }
     }
 }

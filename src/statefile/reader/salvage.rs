@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::redb::RedbReader;
-use super::{CommitChoice, Engine, FileRole, Metadata, Source, SourceError, StopScan};
+use super::{CommitChoice, FileRole, Metadata, Reader, Source, SourceError, StopScan};
 use crate::format::checksum::{Coverage, RowSum};
 use crate::format::expiry::Expiries;
 use crate::format::redb::cursor::salvage::Loss;
@@ -111,7 +111,7 @@ pub(crate) fn salvage(
     // An open source keeps its lock.
     let (_source, failure) = match opened {
         Ok(source) => {
-            if let Engine::Redb(reader) = &source.engine {
+            if let Reader::Redb(reader) = &source.reader {
                 return source.salvage_redb(reader, sink);
             }
             (Some(source), None)

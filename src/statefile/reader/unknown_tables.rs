@@ -1,6 +1,6 @@
 //! Refuses a source that has data which a copy would leave behind.
 
-use super::{Engine, Source, SourceError};
+use super::{Reader, Source, SourceError};
 use crate::format::redb::tables;
 
 /// What a redb file holds.
@@ -50,10 +50,10 @@ impl Source {
     /// Fails if a redb file lacks a table of `role`, or has rows that a copy would lose. A SQLite
     /// file always passes.
     pub(super) fn require_role(&self, role: FileRole) -> Result<(), SourceError> {
-        let Engine::Redb(engine) = &self.engine else {
+        let Reader::Redb(reader) = &self.reader else {
             return Ok(());
         };
-        let found = engine.tables().map_err(|error| self.corrupt(error))?;
+        let found = reader.tables().map_err(|error| self.corrupt(error))?;
         let wrong_content = |why| {
             Err(SourceError::WrongContent {
                 path: self.path.clone(),
@@ -86,9 +86,9 @@ impl Source {
 
     /// How many rows a redb file's table has; 0 if there is no such table, and for a SQLite file.
     pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
-        let tables = match &self.engine {
-            Engine::Redb(engine) => engine.tables().map_err(|error| self.corrupt(error))?,
-            Engine::Sqlite(_) => Vec::new(),
+        let tables = match &self.reader {
+            Reader::Redb(reader) => reader.tables().map_err(|error| self.corrupt(error))?,
+            Reader::Sqlite(_) => Vec::new(),
         };
         let table = tables.iter().find(|table| table.name == name);
         Ok(table.map_or(0, |table| table.rows))

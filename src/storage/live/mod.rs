@@ -21,9 +21,9 @@ use parking_lot::{Mutex, RwLock};
 
 use self::catch_up::{AppliedCounts, WriteThrottle};
 use self::layers::Layers;
+use super::backend::SpeculativeApply;
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
-use super::engine::SpeculativeApply;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Scrub, Sizes, StateDigests,
     StateMachine, StorageError,
@@ -61,7 +61,7 @@ pub struct LiveEngine {
 }
 
 struct Successor {
-    engine: Arc<dyn StateMachine>,
+    backend: Arc<dyn StateMachine>,
     counts: AppliedCounts,
 }
 
@@ -100,7 +100,7 @@ impl LiveEngine {
     /// Lets the `prepared` copy of the source catch up, switches to it, and makes it durable.
     ///
     /// # Errors
-    /// When the copy or the log fails, or the copy differs. The engine serves on, and the call may
+    /// When the copy or the log fails, or the copy differs. The backend serves on, and the call may
     /// be repeated.
     pub fn switch_to(&self, prepared: &Prepared, how: CatchUp<'_>) -> Result<(), StorageError> {
         if self.is_migrating() {
@@ -128,9 +128,9 @@ impl LiveEngine {
             _ if self.layers.read().is_none() => return Err(StorageError::Closed),
             Some(copy) => copy,
             None => {
-                let engine = super::open(prepared, self.pool_size)?;
-                let counts = AppliedCounts::new(engine.applied());
-                slot.insert(Successor { engine, counts })
+                let backend = super::open(prepared, self.pool_size)?;
+                let counts = AppliedCounts::new(backend.applied());
+                slot.insert(Successor { backend, counts })
             }
         };
         let began = (Instant::now(), copy.counts.work);
@@ -142,7 +142,7 @@ impl LiveEngine {
         if std::mem::replace(&mut copy.counts, served) != copy.counts {
             return Err(StorageError::Diverged);
         }
-        self.switched.get_or_init(|| Arc::clone(&copy.engine));
+        self.switched.get_or_init(|| Arc::clone(&copy.backend));
         *slot = None;
         Ok(())
     }
@@ -157,17 +157,17 @@ impl LiveEngine {
     ) -> Result<u64, StorageError> {
         let goal = self.served.lock().clone();
         let mut follower = Follower {
-            applied: copy.engine.applied(),
+            applied: copy.backend.applied(),
             log: &|range, _| (how.log)(range, BATCH_BYTES),
             stop: how.stop,
         };
         follower.catch_up(goal.applied.last_applied, |entries, _| {
             copy.counts
-                .add(entries, &copy.engine.apply_entries(entries)?);
-            copy.engine.finish_apply();
+                .add(entries, &copy.backend.apply_entries(entries)?);
+            copy.backend.finish_apply();
             // In the last round, clients wait.
             if !is_last {
-                copy.engine.checkpoint_if_due()?;
+                copy.backend.checkpoint_if_due()?;
             }
             let (done, all) = (copy.counts.work, self.served.lock().work);
             self.write_throttle
@@ -340,7 +340,7 @@ impl StateMachine for LiveEngine {
     fn close(&self) -> Result<(), StorageError> {
         let mut copy = self.copy.lock();
         self.discard_layers();
-        copy.take().map_or(Ok(()), |copy| copy.engine.close())?;
+        copy.take().map_or(Ok(()), |copy| copy.backend.close())?;
         self.sqlite().map_or(Ok(()), StateMachine::close)
     }
 }

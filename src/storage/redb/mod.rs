@@ -8,7 +8,7 @@
 //!   then opens the database again and finds what was committed, unless a sync has failed
 //!   (`sync_failed`). A full disk should not cause such a failure: free space is checked before a
 //!   transaction begins.
-//! - Before the engine replaces or reopens its file, it checks that the path still names that file
+//! - Before the backend replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
 pub(super) mod check_and_open;
@@ -38,7 +38,7 @@ use super::disk_reserve::{self, PageGauge, Pages, SpaceRequest};
 use super::pagination::{self, Collector};
 use super::running_checksum::Correction;
 use super::{
-    Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, engine, snapshot_file,
+    Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, backend, snapshot_file,
 };
 use crate::format::entry::{Entry, Payload};
 use crate::format::expiry::Expiries;
@@ -68,7 +68,7 @@ const GROWTH: u64 = 2;
 const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// An open database.
-pub(super) struct RedbEngine {
+pub(super) struct RedbBackend {
     path: PathBuf,
     /// The file that is open, or was open last.
     file: Mutex<ExaminedFile>,
@@ -87,7 +87,7 @@ pub(super) struct RedbEngine {
     /// Set when the file was reopened. The next `apply` then calls [`commit_empty`]. A read does
     /// not, because reads must work on a full disk.
     needs_empty_commit: AtomicBool,
-    /// The outcomes of a batch whose commit has failed, until the engine knows whether the file
+    /// The outcomes of a batch whose commit has failed, until the backend knows whether the file
     /// holds that commit.
     in_doubt: Mutex<Option<Vec<Effect>>>,
     page_count: Mutex<Option<PageCount>>,
@@ -102,7 +102,7 @@ enum DatabaseState {
     Closed,
 }
 
-impl RedbEngine {
+impl RedbBackend {
     /// Opens an existing file. Repairs it in place if it was not closed.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         if durable::metadata(path).is_ok_and(|metadata| metadata.len() <= READ_AGAIN_BYTES) {
@@ -298,7 +298,7 @@ fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageErro
     Ok(Applied::from(&Metadata::new(records)?))
 }
 
-impl engine::StorageEngine for RedbEngine {
+impl backend::StorageBackend for RedbBackend {
     const NAME: &'static str = "redb";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
@@ -386,7 +386,7 @@ impl engine::StorageEngine for RedbEngine {
 
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn engine::ReadSnapshot) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn backend::ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let _blocks_install = self.snapshots.read();
         work(&self.view()?)
@@ -396,7 +396,7 @@ impl engine::StorageEngine for RedbEngine {
         self.install(from)
     }
 
-    fn file(&self) -> Option<&dyn engine::EngineFile> {
+    fn file(&self) -> Option<&dyn backend::BackendFile> {
         Some(self)
     }
 
@@ -413,7 +413,7 @@ impl engine::StorageEngine for RedbEngine {
     }
 }
 
-impl engine::EngineFile for RedbEngine {
+impl backend::BackendFile for RedbBackend {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -460,7 +460,7 @@ impl engine::EngineFile for RedbEngine {
         }
     }
 
-    fn wal(&self) -> Option<&dyn engine::EngineWal> {
+    fn wal(&self) -> Option<&dyn backend::BackendWal> {
         None
     }
 }

@@ -10,21 +10,21 @@ use redb::ReadableTableMetadata as _;
 use super::check_and_open::contained;
 use super::pinned::PinnedCommit;
 use super::scan::{Row, each_row, metadata_records};
-use super::{KV, RedbEngine};
+use super::{KV, RedbBackend};
 use crate::fs::{durable, page_cache};
 use crate::statefile::copy_rows::RowSender;
 use crate::statefile::reader::Metadata;
 use crate::statefile::redb_expiry;
 use crate::storage::StorageError;
+use crate::storage::backend::ReadSnapshot;
 use crate::storage::digest::Digesting;
-use crate::storage::engine::ReadSnapshot;
 
 pub(super) struct RedbView<'a> {
-    engine: &'a RedbEngine,
+    backend: &'a RedbBackend,
     pub(super) commit: PinnedCommit,
 }
 
-impl RedbEngine {
+impl RedbBackend {
     /// The caller keeps the file from being replaced.
     pub(super) fn view(&self) -> Result<RedbView<'_>, StorageError> {
         let commit = self.with("read", |database| {
@@ -35,7 +35,7 @@ impl RedbEngine {
             PinnedCommit::new(database, Arc::new(pages), length)
         })?;
         Ok(RedbView {
-            engine: self,
+            backend: self,
             commit,
         })
     }
@@ -46,7 +46,7 @@ impl RedbView<'_> {
         &self,
         work: impl FnOnce() -> Result<T, redb::Error>,
     ) -> Result<T, StorageError> {
-        contained(work).map_err(|source| self.engine.failed("read", source))
+        contained(work).map_err(|source| self.backend.failed("read", source))
     }
 
     /// Sends all pairs, then all idempotent writes, until the receiver ends.
@@ -57,7 +57,7 @@ impl RedbView<'_> {
     ) -> Result<(), StorageError> {
         self.read(|| {
             self.commit
-                .verify(&|| self.engine.stop.load(Ordering::Relaxed))
+                .verify(&|| self.backend.stop.load(Ordering::Relaxed))
         })?;
         self.read(|| {
             each_row(&self.commit.read, |row| match row {
@@ -68,7 +68,7 @@ impl RedbView<'_> {
             })
         })?;
         match sender.sum() {
-            Some(rows) => Ok(metadata.require_checksum(&self.engine.path, rows)?),
+            Some(rows) => Ok(metadata.require_checksum(&self.backend.path, rows)?),
             None => Ok(()),
         }
     }
@@ -86,7 +86,7 @@ impl ReadSnapshot for RedbView<'_> {
     }
 
     fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool {
-        let path = &self.engine.path;
+        let path = &self.backend.path;
         match (durable::open(path), page_cache::open_direct(path)) {
             (Ok(cached), Some(direct)) => page_cache::drop_stale(&cached, &direct, stopped),
             _ => false,

@@ -1,6 +1,6 @@
 //! Replaces the file with a new one: from a snapshot, or from its own live data.
 //!
-//! The new file is opened before it gets its final name, so that the engine has an open database
+//! The new file is opened before it gets its final name, so that the backend has an open database
 //! after the rename, which is the commit point.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +15,7 @@ use redb::{
 use super::check_and_open::{self, Opened, contained};
 use super::read_snapshot::RedbView;
 use super::write::apply_rows;
-use super::{DatabaseState, RedbEngine, open, read_applied};
+use super::{DatabaseState, RedbBackend, open, read_applied};
 use crate::format::raft_metadata::LogId;
 use crate::format::redb::tables;
 use crate::fs::same_file::ExaminedFile;
@@ -23,8 +23,8 @@ use crate::fs::{durable, names};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
 use crate::statefile::{copy_rows, writer};
+use crate::storage::backend::ReadSnapshot as _;
 use crate::storage::compaction::{Follower, ReadLog};
-use crate::storage::engine::ReadSnapshot as _;
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a
@@ -41,7 +41,7 @@ pub(super) struct PageCount {
     valid_until: Instant,
 }
 
-impl RedbEngine {
+impl RedbBackend {
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
         let mut source = snapshot_file::open(from, &self.stop)?;
         let metadata = source.metadata()?;
@@ -133,7 +133,7 @@ impl RedbEngine {
         Ok((view, metadata))
     }
 
-    /// Renames the open database `new` from `temporary` to the engine's path, and uses it from then
+    /// Renames the open database `new` from `temporary` to the backend's path, and uses it from then
     /// on. `finish` gets the old and the new database while nothing else uses either, and returns
     /// what the new one has applied.
     fn replace_with(

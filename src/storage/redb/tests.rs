@@ -1,4 +1,4 @@
-//! Tests that apply only to redb. The tests for all engines are in `storage::tests`.
+//! Tests that apply only to redb. The tests for all backends are in `storage::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::format::entry::Request;
@@ -35,7 +35,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     assert_ne!(flags() & TWO_PHASE_COMMIT, 0, "closed");
     for _ in 0..2 {
-        let store = RedbEngine::open(&path).unwrap();
+        let store = RedbBackend::open(&path).unwrap();
         assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "open");
         store.close().unwrap();
     }
@@ -46,7 +46,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
 fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     let (dir, path) = empty();
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
-    let store = RedbEngine::open(&path).unwrap();
+    let store = RedbBackend::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
 
     let snapshot = dir.path().join("snapshot.db");
@@ -75,7 +75,7 @@ fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_co
 #[test]
 fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
     let (dir, path) = empty();
-    let store = RedbEngine::open(&path).unwrap();
+    let store = RedbBackend::open(&path).unwrap();
     let value = || store.get(&["a".to_owned()]).unwrap().remove(0).unwrap();
     let outcomes = store.apply(&[set(1, "a", "once")]).unwrap();
     let fail = || {
@@ -106,7 +106,7 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
 #[test]
 fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let (_dir, path) = empty();
-    let store = RedbEngine::open(&path).unwrap();
+    let store = RedbBackend::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     // After a failed write, redb returns this error for every operation.
     let failed = store.with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
@@ -137,7 +137,7 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
     writer::redb::create_empty(&path, &file).unwrap();
-    let store = RedbEngine::open(&path).unwrap();
+    let store = RedbBackend::open(&path).unwrap();
     store.mark_failed();
     std::thread::scope(|scope| {
         // This lock stops the reader in `open_again`, where it holds the state for writing.
@@ -158,7 +158,7 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let (_dir, path) = empty();
-    let store = RedbEngine::open(&path).unwrap();
+    let store = RedbBackend::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let before = digest();
@@ -191,7 +191,7 @@ fn an_empty_file_is_no_new_database_and_stays_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     drop(durable::create_new(&path).unwrap());
-    let refused = RedbEngine::open(&path).err().unwrap();
+    let refused = RedbBackend::open(&path).err().unwrap();
     assert!(
         matches!(refused, StorageError::OpenRedb { .. }),
         "{refused}"
@@ -214,7 +214,7 @@ fn a_flipped_bit_in_the_header_that_stops_redb_is_found_beforehand() {
             let planned = Source::peek(&path, FileRole::StateMachine)
                 .and_then(|state| require_usable(&state, &state.metadata()?));
             if planned.is_ok()
-                && let Err(error) = RedbEngine::open(&path)
+                && let Err(error) = RedbBackend::open(&path)
             {
                 missed.push(format!("{at}.{bit}: {}", crate::telemetry::Chain(&error)));
             }

@@ -36,7 +36,7 @@ enum Waiting {
     Needed,
 }
 
-/// Runs a `read` of any engine. `None` if it would have to wait for a check of all rows.
+/// Runs a `read` of any backend. `None` if it would have to wait for a check of all rows.
 pub(crate) fn without_row_check<T>(
     read: impl FnOnce() -> Result<T, StorageError>,
 ) -> Result<Option<T>, StorageError> {

@@ -48,12 +48,12 @@ use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::{SqliteWriter, Statements, apply_rows};
 use super::apply::MetadataChange;
+use super::backend::SpeculativeApply;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
-use super::engine::SpeculativeApply;
 use super::running_checksum::Correction;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError, engine,
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError, backend,
     running_checksum,
 };
 use crate::format::entry::Entry;
@@ -80,12 +80,12 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 const WRITER_WAIT: Duration = Duration::from_millis(100);
 
 /// An open database. Dropping it closes the database and ends the thread that checkpoints.
-pub(super) struct SqliteEngine {
+pub(super) struct SqliteBackend {
     database: Arc<SharedDatabase>,
     checkpoint_thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The state that [`SqliteEngine`] shares with the thread that checkpoints.
+/// The state that [`SqliteBackend`] shares with the thread that checkpoints.
 struct SharedDatabase {
     path: PathBuf,
     /// `None` once closed. This mutex is eventually fair: about every 0.5 ms, an unlock hands it
@@ -111,7 +111,7 @@ struct SharedDatabase {
     stop: Arc<AtomicBool>,
 }
 
-impl SqliteEngine {
+impl SqliteBackend {
     pub(super) fn open(path: &Path, pool_size: u32) -> Result<Self, StorageError> {
         let threshold = disk_reserve::checkpoint_threshold(durable::parent(path));
         Self::with_threshold(path, pool_size, threshold)
@@ -303,7 +303,7 @@ impl SharedDatabase {
     }
 }
 
-impl engine::StorageEngine for SqliteEngine {
+impl backend::StorageBackend for SqliteBackend {
     const NAME: &'static str = "sqlite";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
@@ -338,7 +338,7 @@ impl engine::StorageEngine for SqliteEngine {
 
     fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn engine::ReadSnapshot) -> Result<T, StorageError>,
+        work: impl FnOnce(&dyn backend::ReadSnapshot) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         self.database.with_view(|view| work(view))
     }
@@ -347,7 +347,7 @@ impl engine::StorageEngine for SqliteEngine {
         self.database.install(from)
     }
 
-    fn file(&self) -> Option<&dyn engine::EngineFile> {
+    fn file(&self) -> Option<&dyn backend::BackendFile> {
         Some(self)
     }
 
@@ -361,7 +361,7 @@ impl engine::StorageEngine for SqliteEngine {
     }
 }
 
-impl SpeculativeApply for SqliteEngine {
+impl SpeculativeApply for SqliteBackend {
     fn apply_if(
         &self,
         entries: &[Entry],
@@ -380,7 +380,7 @@ impl SpeculativeApply for SqliteEngine {
     }
 }
 
-impl engine::EngineFile for SqliteEngine {
+impl backend::BackendFile for SqliteBackend {
     fn path(&self) -> &Path {
         &self.database.path
     }
@@ -435,12 +435,12 @@ impl engine::EngineFile for SqliteEngine {
         Box::new(move || wal_monitor.pages())
     }
 
-    fn wal(&self) -> Option<&dyn engine::EngineWal> {
+    fn wal(&self) -> Option<&dyn backend::BackendWal> {
         Some(self)
     }
 }
 
-impl engine::EngineWal for SqliteEngine {
+impl backend::BackendWal for SqliteBackend {
     fn finish_apply(&self) {
         assert_may_wait();
         if let Some(writer) = self.database.writer.lock().as_ref() {
@@ -490,7 +490,7 @@ impl engine::EngineWal for SqliteEngine {
     }
 }
 
-impl Drop for SqliteEngine {
+impl Drop for SqliteBackend {
     fn drop(&mut self) {
         let database = Arc::clone(&self.database);
         let thread = self.checkpoint_thread.get_mut().take();

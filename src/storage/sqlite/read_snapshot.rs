@@ -21,8 +21,8 @@ use crate::fs::{durable, page_cache, sqlite_vfs};
 use crate::os::throttle;
 use crate::statefile::reader::sqlite::SqliteReader;
 use crate::statefile::reader::{Metadata, SourceError};
+use crate::storage::backend::ReadSnapshot;
 use crate::storage::digest::Digesting;
-use crate::storage::engine::ReadSnapshot;
 use crate::storage::{Fault, StorageError};
 use crate::telemetry::Chain;
 

@@ -109,7 +109,7 @@ impl SharedDatabase {
             reopened = self.reopen(&mut checkpointer, &mut writer);
         }
         self.pool.resume();
-        // A failed reopen is the graver error: the engine has no writer then.
+        // A failed reopen is the graver error: the backend has no writer then.
         reopened.and(exchanged)
     }
 

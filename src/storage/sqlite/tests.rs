@@ -19,11 +19,11 @@ mod crashes;
 /// No test fills a write-ahead log of this length.
 pub(super) const LARGE_THRESHOLD: u64 = 32 << 20;
 
-pub(super) fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
+pub(super) fn fixture(threshold: u64) -> (TempDir, SqliteBackend) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
     create_empty(&path).unwrap();
-    let store = SqliteEngine::with_threshold(&path, 3, threshold).unwrap();
+    let store = SqliteBackend::with_threshold(&path, 3, threshold).unwrap();
     (dir, store)
 }
 
@@ -47,7 +47,7 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
         .execute_batch("DROP TABLE aspen_idempotency")
         .unwrap();
     connection.close().unwrap();
-    let store = SqliteEngine::open(&path, 3).unwrap();
+    let store = SqliteBackend::open(&path, 3).unwrap();
     let has_table = || {
         store
             .database
@@ -119,7 +119,7 @@ fn a_copy_has_none_of_what_an_operator_added_and_a_trigger_does_nothing() {
 }
 
 /// Sets a random-looking key for each index.
-fn load(store: &SqliteEngine, indexes: std::ops::Range<u64>) {
+fn load(store: &SqliteBackend, indexes: std::ops::Range<u64>) {
     for index in indexes {
         let key = format!("{:020}", index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         store
@@ -318,7 +318,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     assert!(store.sizes().wal.unwrap() > 0);
     store.close().unwrap();
     drop(store);
-    let reopened = SqliteEngine::open(&path, 2).unwrap();
+    let reopened = SqliteBackend::open(&path, 2).unwrap();
     assert_eq!(reopened.applied().last_applied.unwrap().index, 109);
     let about = reopened.database.pool.read(|connection| {
         let records =
@@ -373,7 +373,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
         .execute_batch("INSERT INTO state_machine_kv VALUES ('', 'empty'), ('a', 'b')")
         .unwrap();
     drop(legacy);
-    let store = SqliteEngine::open(&path, 2).unwrap();
+    let store = SqliteBackend::open(&path, 2).unwrap();
     assert_eq!(store.applied(), Applied::default());
     load(&store, 1..100);
     let snapshot = dir.path().join("snapshot");

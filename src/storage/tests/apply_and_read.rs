@@ -47,7 +47,7 @@ fn an_entry_sees_what_those_before_it_in_the_same_batch_did() {
             DONE,
             conflict(Some("5")),
         ];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.backend);
         assert_eq!(fixture.get("a").as_deref(), Some("5"));
         assert_eq!(fixture.store.applied().last_applied, Some(at(7)));
     }
@@ -151,8 +151,8 @@ fn pages_follow_the_bytes_of_the_keys_and_end_with_the_prefix() {
             (found, page.more)
         };
         let check = |(found, more): (Vec<String>, bool), wanted: &[&str], wanted_more| {
-            assert_eq!(found, wanted, "{:?}", fixture.engine);
-            assert_eq!(more, wanted_more, "{:?}: {wanted:?}", fixture.engine);
+            assert_eq!(found, wanted, "{:?}", fixture.backend);
+            assert_eq!(more, wanted_more, "{:?}: {wanted:?}", fixture.backend);
         };
         check(scan("", None, 100), &keys, false);
         check(scan("", Some(""), 2), &keys[1..3], true);
@@ -233,7 +233,7 @@ fn position_and_membership_are_there_after_a_restart() {
         assert_eq!(wanted.membership.log_id, Some(at(1)));
         assert_eq!(wanted.membership.membership, membership);
         fixture.reopen();
-        assert_eq!(fixture.store.applied(), wanted, "{:?}", fixture.engine);
+        assert_eq!(fixture.store.applied(), wanted, "{:?}", fixture.backend);
         fixture.store.apply(&[blank(4)]).unwrap();
         fixture.reopen();
         let later = fixture.store.applied();
@@ -243,12 +243,12 @@ fn position_and_membership_are_there_after_a_restart() {
 }
 
 #[test]
-fn persisted_entries_are_in_the_files_and_the_memory_engine_reports_none() {
+fn persisted_entries_are_in_the_files_and_the_memory_backend_reports_none() {
     for fixture in Fixture::all() {
         assert_eq!(fixture.store.persist().unwrap(), None);
         fixture.store.apply(&[set(1, "a", "1")]).unwrap();
         let persisted = fixture.store.persist().unwrap();
-        if fixture.engine == super::Engine::Memory {
+        if fixture.backend == super::Backend::Memory {
             assert_eq!(persisted, None);
             continue;
         }
@@ -265,7 +265,7 @@ fn persisted_entries_are_in_the_files_and_the_memory_engine_reports_none() {
                 assert!(copied.unwrap().success());
             }
         }
-        let copy = super::open(fixture.engine, copy.path());
+        let copy = super::open(fixture.backend, copy.path());
         assert_eq!(copy.applied().last_applied, Some(at(1)));
         assert_eq!(contents(&*copy), BTreeMap::from([pair("a", "1")]));
     }
@@ -293,10 +293,10 @@ fn sizes_are_those_of_the_files() {
     for fixture in Fixture::all() {
         fixture.store.apply(&[set(1, "a", "1")]).unwrap();
         let sizes = fixture.store.sizes();
-        let file = super::file(fixture.engine, fixture.dir.path());
+        let file = super::file(fixture.backend, fixture.dir.path());
         let bytes = file.metadata().map_or(0, |about| about.len());
         assert_eq!(sizes.database, bytes);
-        let sqlite = fixture.engine == super::Engine::Sqlite;
+        let sqlite = fixture.backend == super::Backend::Sqlite;
         assert_eq!(sizes.wal.is_some_and(|wal| wal > 0), sqlite);
         assert_eq!(fixture.store.checkpoint().unwrap().is_some(), sqlite);
     }
@@ -320,7 +320,7 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
             id(&fixture).as_deref(),
             Some("first"),
             "{:?}",
-            fixture.engine
+            fixture.backend
         );
         let snapshot = fixture.empty_file("snapshot");
         let copied = fixture.store.write_snapshot(&snapshot).unwrap();
@@ -333,7 +333,7 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
         }
         fixture.store.apply(&[name(5, "new", true)]).unwrap();
         assert_eq!(id(&fixture).as_deref(), Some("new"));
-        if fixture.engine != super::Engine::Memory {
+        if fixture.backend != super::Backend::Memory {
             fixture.reopen();
             assert_eq!(id(&fixture).as_deref(), Some("new"));
         }
@@ -351,9 +351,9 @@ fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_ope
         fixture.store.apply(&[raise(2, 9), raise(3, 0)]).unwrap();
         fixture.store.apply(&[raise(4, 0)]).unwrap();
         assert_eq!(level(), 9);
-        if fixture.engine != super::Engine::Memory {
+        if fixture.backend != super::Backend::Memory {
             fixture.store.close().unwrap();
-            let refused = super::try_open(fixture.engine, fixture.dir.path())
+            let refused = super::try_open(fixture.backend, fixture.dir.path())
                 .err()
                 .unwrap();
             let refused = crate::telemetry::Chain(&refused).to_string();

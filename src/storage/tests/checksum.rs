@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicBool;
 
-use super::{Engine, Fixture, entry, file, once, open, scrub, set};
+use super::{Backend, Fixture, entry, file, once, open, scrub, set};
 use crate::format::checksum::CHECKSUM;
 use crate::format::entry::{Entry, Plain, Request, Transaction};
 use crate::format::idempotency::MAX_RECORDS;
@@ -51,8 +51,8 @@ fn every_kind_of_change() -> Vec<Entry> {
 /// Closes the file, lets `change` work on it, and opens it again.
 fn behind_its_back(fixture: &mut Fixture, change: impl FnOnce(&std::path::Path)) {
     fixture.store.close().unwrap();
-    change(&file(fixture.engine, fixture.dir.path()));
-    fixture.store = open(fixture.engine, fixture.dir.path());
+    change(&file(fixture.backend, fixture.dir.path()));
+    fixture.store = open(fixture.backend, fixture.dir.path());
 }
 
 fn sql(path: &std::path::Path, sql: &str) {
@@ -63,9 +63,9 @@ fn sql(path: &std::path::Path, sql: &str) {
 }
 
 fn remove_checksum(fixture: &mut Fixture) {
-    let engine = fixture.engine;
-    behind_its_back(fixture, |path| match engine {
-        Engine::Sqlite => sql(
+    let backend = fixture.backend;
+    behind_its_back(fixture, |path| match backend {
+        Backend::Sqlite => sql(
             path,
             &format!("DELETE FROM state_machine_meta WHERE key = '{CHECKSUM}'"),
         ),
@@ -106,7 +106,7 @@ fn assert_no_full_read_succeeds(fixture: &Fixture) {
         assert!(
             corruption.is_some(),
             "{:?}, read {n}: {result:?}",
-            fixture.engine
+            fixture.backend
         );
     }
 }
@@ -150,7 +150,7 @@ fn a_flipped_value_fails_every_full_read_even_after_it_is_overwritten() {
             if is_overwritten {
                 let written = fixture.store.apply(&[set(400, "permanent", "new")]);
                 // On SQLite, the checksum of the page stops the write.
-                assert_eq!(written.is_ok(), fixture.engine == Engine::Redb);
+                assert_eq!(written.is_ok(), fixture.backend == Backend::Redb);
             }
             assert_no_full_read_succeeds(&fixture);
         }
@@ -159,7 +159,7 @@ fn a_flipped_value_fails_every_full_read_even_after_it_is_overwritten() {
 
 #[test]
 fn a_redb_file_without_a_checksum_is_held_against_those_of_its_pages() {
-    let mut fixture = Fixture::new(Engine::Redb);
+    let mut fixture = Fixture::new(Backend::Redb);
     let filler = (2..400).map(|index| set(index, &format!("z{index}"), &"v".repeat(99)));
     let entries: Vec<_> = [set(1, "a", "BALANCE-1000")]
         .into_iter()
@@ -179,7 +179,7 @@ fn ttls_idempotent_writes_and_metadata_are_covered_and_an_edit_can_be_accepted()
         "UPDATE state_machine_meta SET value = CAST('other' AS BLOB) WHERE key = 'aspen_cluster'",
         "INSERT INTO state_machine_kv VALUES ('added', '')",
     ] {
-        let mut fixture = Fixture::new(Engine::Sqlite);
+        let mut fixture = Fixture::new(Backend::Sqlite);
         fixture.store.apply(&every_kind_of_change()).unwrap();
         behind_its_back(&mut fixture, |path| sql(path, edit));
         assert_no_full_read_succeeds(&fixture);

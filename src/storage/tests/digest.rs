@@ -1,8 +1,8 @@
-//! The digests of what an engine holds.
+//! The digests of what a backend holds.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{Engine, Fixture, at, digest, entry, once, set};
+use super::{Backend, Fixture, at, digest, entry, once, set};
 use crate::format::digest::{Digester, RowsDigest};
 use crate::format::entry::{Plain, Request};
 use crate::storage::StorageError;
@@ -55,7 +55,7 @@ fn a_digest_computed_while_entries_are_applied_is_of_one_moment() {
                 let value = format!("{:0500}", (index - 1).max(1));
                 let mut pairs: Vec<_> = keys.iter().map(|key| (&**key, &*value)).collect();
                 pairs.extend((index > 1).then_some(("z", "")));
-                assert_eq!(found.pairs, digest_of(pairs), "{:?}", fixture.engine);
+                assert_eq!(found.pairs, digest_of(pairs), "{:?}", fixture.backend);
                 let remembered = (index / 2).min(crate::format::idempotency::MAX_RECORDS);
                 assert_eq!(found.idempotency.rows, remembered);
             }
@@ -63,7 +63,7 @@ fn a_digest_computed_while_entries_are_applied_is_of_one_moment() {
             writer.join().unwrap();
         });
         // Nothing holds on to an old state.
-        if fixture.engine == Engine::Sqlite {
+        if fixture.backend == Backend::Sqlite {
             let done = fixture.store.checkpoint().unwrap().unwrap();
             assert_eq!(done.wal_bytes_after, 0);
         }
@@ -71,7 +71,7 @@ fn a_digest_computed_while_entries_are_applied_is_of_one_moment() {
 }
 
 #[test]
-fn engines_with_the_same_entries_have_the_same_digest_and_only_they() {
+fn backends_with_the_same_entries_have_the_same_digest_and_only_they() {
     let fixtures = Fixture::all();
     let entries = [
         set(1, "b", "2"),
@@ -89,9 +89,9 @@ fn engines_with_the_same_entries_have_the_same_digest_and_only_they() {
         assert_eq!(of(fixture).last_applied, Some(at(4)));
     }
     for fixture in &fixtures {
-        assert_eq!(of(fixture), of(&fixtures[0]), "{:?}", fixture.engine);
+        assert_eq!(of(fixture), of(&fixtures[0]), "{:?}", fixture.backend);
     }
-    let (known, other) = (of(&fixtures[0]), Fixture::new(Engine::Memory));
+    let (known, other) = (of(&fixtures[0]), Fixture::new(Backend::Memory));
     other.store.apply(&entries[..2]).unwrap();
     let plain = [set(3, "c", "3"), set(4, "a", "")];
     other.store.apply(&plain).unwrap();

@@ -58,9 +58,9 @@ fn a_fault_in_a_state_machine_is_found_by_a_scrub_or_is_harmless() {
             super::contents(fixture.store.as_ref()),
         );
         fixture.store.close().unwrap();
-        let (engine, dir) = (fixture.engine, fixture.dir.path());
-        with_each_fault(&file(engine, dir), |fault| {
-            let store = match try_open(engine, dir) {
+        let (backend, dir) = (fixture.backend, fixture.dir.path());
+        with_each_fault(&file(backend, dir), |fault| {
+            let store = match try_open(backend, dir) {
                 Ok(store) => store,
                 Err(error) => {
                     assert_eq!(error.exit(), Exit::Data, "{fault}: {error:?}");

@@ -1,4 +1,4 @@
-//! A request with an idempotency key happens once, on every engine, however
+//! A request with an idempotency key happens once, on every backend, however
 //! often it is in the log; and what is remembered of it is bounded.
 
 use super::{Fixture, at, digest, once, set};
@@ -53,9 +53,9 @@ fn a_repetition_changes_nothing_and_returns_the_first_outcome() {
             Outcome::Done { deleted: 1 },
             DONE,
         ];
-        assert_eq!(first.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(first.unwrap(), wanted, "{:?}", fixture.backend);
         fixture.store.apply(&[set(7, "a", "later")]).unwrap();
-        if fixture.engine != super::Engine::Memory {
+        if fixture.backend != super::Backend::Memory {
             fixture.reopen();
         }
         let second = fixture.store.apply(&[
@@ -72,7 +72,7 @@ fn a_repetition_changes_nothing_and_returns_the_first_outcome() {
             replayed(5, 1),
             replayed(6, 0),
         ];
-        assert_eq!(second.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(second.unwrap(), wanted, "{:?}", fixture.backend);
         assert_eq!(fixture.get("a").as_deref(), Some("later"));
         assert_eq!(fixture.store.applied().last_applied, Some(at(12)));
     }
@@ -88,7 +88,7 @@ fn another_request_with_the_same_key_is_refused_and_does_nothing() {
             once(4, "k", put("a", "1")),
         ]);
         let wanted = [DONE, Outcome::KeyReused, Outcome::KeyReused, replayed(1, 0)];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.backend);
         assert_eq!(fixture.get("a").as_deref(), Some("1"));
     }
 }
@@ -110,7 +110,7 @@ fn a_conflict_with_a_long_value_is_reported_without_the_value() {
             DONE,
             Outcome::ReplayedLargeConflict { index: 2 },
         ];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.backend);
     }
 }
 
@@ -135,7 +135,7 @@ fn the_oldest_are_forgotten_when_there_are_too_many() {
             outcomes.unwrap(),
             [replayed(2, 0), DONE],
             "{:?}",
-            fixture.engine
+            fixture.backend
         );
     }
 }
@@ -155,6 +155,6 @@ fn the_oldest_are_forgotten_when_they_take_too_much() {
         assert!(left < conflicts && left > conflicts / 2, "{left}");
         let last = 2 + conflicts;
         let outcomes = fixture.store.apply(&[once(last, "k2", put("a", "1"))]);
-        assert_eq!(outcomes.unwrap(), [DONE], "{:?}", fixture.engine);
+        assert_eq!(outcomes.unwrap(), [DONE], "{:?}", fixture.backend);
     }
 }

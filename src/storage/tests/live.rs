@@ -1,4 +1,4 @@
-//! The live engine switches only to a copy that has applied what it has.
+//! The live backend switches only to a copy that has applied what it has.
 
 use super::*;
 use crate::fs::lock::LockedDir;
@@ -22,8 +22,8 @@ pub(super) fn serve_live(
     let Begun::Live(source) = live::begin(&locked, &options, 0, &control).unwrap() else {
         unreachable!("the fixture is on redb");
     };
-    let engine = Arc::new(LiveEngine::open(*source, locked.dir(), 2).unwrap());
-    (Arc::clone(&engine), move |log: &[Entry]| {
+    let backend = Arc::new(LiveEngine::open(*source, locked.dir(), 2).unwrap());
+    (Arc::clone(&backend), move |log: &[Entry]| {
         let how = CatchUp {
             log: &|range, bytes| {
                 let entries = log.iter().filter(|it| range.contains(&it.log_id.index));
@@ -33,7 +33,7 @@ pub(super) fn serve_live(
             stop: &control.stop,
             progress: &|_| {},
         };
-        engine.switch_to(&live::convert(&locked, &options, &control).unwrap(), how)
+        backend.switch_to(&live::convert(&locked, &options, &control).unwrap(), how)
     })
 }
 
@@ -46,28 +46,28 @@ fn a_copy_that_skips_repeats_or_misjudges_an_entry_is_not_used() {
         vec![&a, &a, &b, &c],
         vec![&a, &delete("other"), &c],
     ] {
-        let fixture = Fixture::new(Engine::Redb);
+        let fixture = Fixture::new(Backend::Redb);
         fixture.store.apply(&[set(1, "old", "1")]).unwrap();
-        let (engine, switch) = serve_live(&fixture);
-        engine.apply(&[&a, &b, &c].map(Entry::clone)).unwrap();
+        let (backend, switch) = serve_live(&fixture);
+        backend.apply(&[&a, &b, &c].map(Entry::clone)).unwrap();
         let switched = switch(&Vec::from_iter(log.into_iter().cloned()));
         assert!(matches!(switched, Err(StorageError::Diverged)));
-        assert_eq!(engine.persist().unwrap(), None);
-        assert!(contents(&*engine).into_keys().eq(["a", "c"]));
+        assert_eq!(backend.persist().unwrap(), None);
+        assert!(contents(&*backend).into_keys().eq(["a", "c"]));
     }
 }
 
 #[test]
 fn the_catch_up_keeps_the_write_ahead_log_short() {
     // Each pair fills a page, so each of the small puts changes another one.
-    let (fixture, keys) = (Fixture::new(Engine::Redb), 20_000_u64);
+    let (fixture, keys) = (Fixture::new(Backend::Redb), 20_000_u64);
     let puts = |first: u64, value: &str| {
         Vec::from_iter((0..keys).map(|n| set(first + n, &format!("{n:05}"), value)))
     };
     fixture.store.apply(&puts(1, &"x".repeat(3900))).unwrap();
-    let ((engine, switch), log) = (serve_live(&fixture), puts(keys + 1, ""));
-    engine.apply(&log).unwrap();
+    let ((backend, switch), log) = (serve_live(&fixture), puts(keys + 1, ""));
+    backend.apply(&log).unwrap();
     switch(&log).unwrap();
-    let sizes = engine.sizes();
+    let sizes = backend.sizes();
     assert!(sizes.wal.unwrap() < 48 << 20, "{sizes:?}");
 }

@@ -1,4 +1,4 @@
-//! One test suite for all three engines.
+//! One test suite for all three backends.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod apply_and_read;
@@ -21,42 +21,46 @@ use std::sync::atomic::AtomicBool;
 use tempfile::TempDir;
 
 use super::memory::Memory;
-use super::redb::RedbEngine;
-use super::sqlite::SqliteEngine;
+use super::redb::RedbBackend;
+use super::sqlite::SqliteBackend;
 use super::{Range, Scrub, StateDigests, StateMachine, StorageError};
 use crate::format::entry::{Entry, Idempotent, Payload, Plain, Request};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::statefile::writer;
 
-/// An engine.
+/// A backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Engine {
+pub(super) enum Backend {
     Sqlite,
     Redb,
     Memory,
 }
 
-pub(super) const ENGINES: [Engine; 3] = [Engine::Sqlite, Engine::Redb, Engine::Memory];
-pub(super) const ON_DISK: [Engine; 2] = [Engine::Sqlite, Engine::Redb];
+pub(super) const BACKENDS: [Backend; 3] = [Backend::Sqlite, Backend::Redb, Backend::Memory];
+pub(super) const ON_DISK: [Backend; 2] = [Backend::Sqlite, Backend::Redb];
 
 /// A state machine in a directory of its own, gone when dropped.
 pub(super) struct Fixture {
-    pub(super) engine: Engine,
+    pub(super) backend: Backend,
     pub(super) dir: TempDir,
     pub(super) store: Arc<dyn StateMachine>,
 }
 
 impl Fixture {
-    pub(super) fn new(engine: Engine) -> Self {
+    pub(super) fn new(backend: Backend) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        make(engine, &file(engine, dir.path()));
-        let store = open(engine, dir.path());
-        Self { engine, dir, store }
+        make(backend, &file(backend, dir.path()));
+        let store = open(backend, dir.path());
+        Self {
+            backend,
+            dir,
+            store,
+        }
     }
 
     pub(super) fn all() -> [Self; 3] {
-        ENGINES.map(Self::new)
+        BACKENDS.map(Self::new)
     }
 
     pub(super) fn on_disk() -> [Self; 2] {
@@ -66,7 +70,7 @@ impl Fixture {
     /// Closes it and opens it again.
     pub(super) fn reopen(&mut self) {
         self.store.close().unwrap();
-        self.store = open(self.engine, self.dir.path());
+        self.store = open(self.backend, self.dir.path());
     }
 
     /// A name in the directory of the state machine, for a snapshot, with an empty file.
@@ -81,36 +85,39 @@ impl Fixture {
     }
 }
 
-pub(super) fn file(engine: Engine, dir: &Path) -> PathBuf {
-    dir.join(match engine {
-        Engine::Sqlite => "state-machine.db",
-        Engine::Redb => "state-machine.redb",
-        Engine::Memory => "memory-snapshot.db",
+pub(super) fn file(backend: Backend, dir: &Path) -> PathBuf {
+    dir.join(match backend {
+        Backend::Sqlite => "state-machine.db",
+        Backend::Redb => "state-machine.redb",
+        Backend::Memory => "memory-snapshot.db",
     })
 }
 
 /// Makes an empty one, as a fresh start does.
-pub(super) fn make(engine: Engine, path: &Path) {
-    match engine {
-        Engine::Sqlite => writer::sqlite::create_empty(path).unwrap(),
-        Engine::Redb => {
+pub(super) fn make(backend: Backend, path: &Path) {
+    match backend {
+        Backend::Sqlite => writer::sqlite::create_empty(path).unwrap(),
+        Backend::Redb => {
             let file = durable::create_new(path).unwrap();
             writer::redb::create_empty(path, &file).unwrap();
         }
-        Engine::Memory => {}
+        Backend::Memory => {}
     }
 }
 
-pub(super) fn open(engine: Engine, dir: &Path) -> Arc<dyn StateMachine> {
-    try_open(engine, dir).unwrap()
+pub(super) fn open(backend: Backend, dir: &Path) -> Arc<dyn StateMachine> {
+    try_open(backend, dir).unwrap()
 }
 
-pub(super) fn try_open(engine: Engine, dir: &Path) -> Result<Arc<dyn StateMachine>, StorageError> {
-    let path = file(engine, dir);
-    Ok(match engine {
-        Engine::Sqlite => Arc::new(SqliteEngine::open(&path, 3)?),
-        Engine::Redb => Arc::new(RedbEngine::open(&path)?),
-        Engine::Memory => Arc::new(Memory::open(&path)?),
+pub(super) fn try_open(
+    backend: Backend,
+    dir: &Path,
+) -> Result<Arc<dyn StateMachine>, StorageError> {
+    let path = file(backend, dir);
+    Ok(match backend {
+        Backend::Sqlite => Arc::new(SqliteBackend::open(&path, 3)?),
+        Backend::Redb => Arc::new(RedbBackend::open(&path)?),
+        Backend::Memory => Arc::new(Memory::open(&path)?),
     })
 }
 

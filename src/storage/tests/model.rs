@@ -1,11 +1,11 @@
-//! Any sequence of batches does to each engine what it does to a `BTreeMap`.
+//! Any sequence of batches does to each backend what it does to a `BTreeMap`.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
 use super::live::serve_live;
-use super::{Engine, Fixture, contents, digest, entry};
+use super::{Backend, Fixture, contents, digest, entry};
 use crate::format::entry::{
     Entry, Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request, Transaction,
     UnmetCondition,
@@ -239,7 +239,7 @@ proptest! {
     #![proptest_config(common::seed::cases(24))]
 
     #[test]
-    fn every_engine_does_what_a_map_does(
+    fn every_backend_does_what_a_map_does(
         batches in prop::collection::vec(prop::collection::vec(request(), 1..12), 1..8),
         prefix in key(),
         after in prop::option::of(key()),
@@ -253,8 +253,8 @@ proptest! {
             }
         };
 
-        // The live engine: some batches are in its source, and some come after its switch.
-        let (fixture, mut model) = (Fixture::new(Engine::Redb), Model::default());
+        // The live backend: some batches are in its source, and some come after its switch.
+        let (fixture, mut model) = (Fixture::new(Backend::Redb), Model::default());
         let (old, new) = batches.split_at(batches.len() / 3);
         let (during, afterwards) = new.split_at(new.len() - new.len() / 4);
         run(&mut model, &*fixture.store, old);
@@ -268,13 +268,13 @@ proptest! {
 
         for mut fixture in Fixture::all() {
             run(&mut Model::default(), &*fixture.store, &batches);
-            if fixture.engine != Engine::Memory {
+            if fixture.backend != Backend::Memory {
                 fixture.reopen();
             }
             model.assert_held_by(&*fixture.store, &range);
             prop_assert_eq!(digest(&*fixture.store), wanted);
-            // Each engine writes one snapshot, and installs one.
-            let next = Fixture::new(super::ENGINES[(fixture.engine as usize + 1) % 3]);
+            // Each backend writes one snapshot, and installs one.
+            let next = Fixture::new(super::BACKENDS[(fixture.backend as usize + 1) % 3]);
             let snapshot = next.empty_file("snapshot");
             fixture.store.write_snapshot(&snapshot).unwrap();
             next.store.install_snapshot(&snapshot).unwrap();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
-use super::{Engine, Fixture, contents, entry, file, open, scrub, set, try_open};
+use super::{Backend, Fixture, contents, entry, file, open, scrub, set, try_open};
 use crate::format::entry::Request;
 use crate::format::sqlite::{self, Access};
 use crate::fs::names;
@@ -18,7 +18,7 @@ const KEYS: u64 = 600;
 const INDEX_LEAF: u8 = 10;
 
 fn path_of(fixture: &Fixture) -> PathBuf {
-    file(Engine::Sqlite, fixture.dir.path())
+    file(Backend::Sqlite, fixture.dir.path())
 }
 
 /// The last value overflows its page.
@@ -32,17 +32,21 @@ fn fill(mut fixture: Fixture) -> Fixture {
 }
 
 fn filled() -> Fixture {
-    fill(Fixture::new(Engine::Sqlite))
+    fill(Fixture::new(Backend::Sqlite))
 }
 
 /// As a release without page checksums has left it.
 fn filled_without_checksums() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::Sqlite;
-    run_elsewhere(&file(engine, dir.path()), sqlite::SCHEMA);
-    let store = open(engine, dir.path());
+    let backend = Backend::Sqlite;
+    run_elsewhere(&file(backend, dir.path()), sqlite::SCHEMA);
+    let store = open(backend, dir.path());
     scrub(store.as_ref(), false, &mut || {}).unwrap();
-    fill(Fixture { engine, dir, store })
+    fill(Fixture {
+        backend,
+        dir,
+        store,
+    })
 }
 
 /// On a connection that keeps no checksums, like that of another program.
@@ -90,7 +94,7 @@ fn databases_snapshots_backups_and_compactions_have_a_checksum_on_each_page() {
         source.store.apply(&[set(KEYS + 1, "a", "b")]).unwrap();
         let copy = fixture.empty_file("copy");
         source.store.write_snapshot(&copy).unwrap();
-        assert_eq!(failed_pages(&copy), 0, "{:?}", source.engine);
+        assert_eq!(failed_pages(&copy), 0, "{:?}", source.backend);
         sqlite::backup::mark(&crate::fs::durable::open_to_write(&copy).unwrap()).unwrap();
         assert_eq!(failed_pages(&copy), 0);
         fixture.store.install_snapshot(&copy).unwrap();
@@ -377,7 +381,7 @@ fn corruption_cannot_pass_for_a_file_without_checksums() {
     fixture.store.close().unwrap();
     // The number of reserved bytes.
     change(&path, |bytes| bytes[20] = 0);
-    let refused = try_open(Engine::Sqlite, fixture.dir.path()).err().unwrap();
+    let refused = try_open(Backend::Sqlite, fixture.dir.path()).err().unwrap();
     assert_eq!(refused.exit(), Exit::Data);
 }
 

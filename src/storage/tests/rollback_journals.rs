@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use super::{Engine, Fixture, contents, file, set};
+use super::{Backend, Fixture, contents, file, set};
 use crate::fs::names::sqlite_companions;
 use crate::storage::{discard_snapshot, inspect_snapshot};
 
 /// A state machine with long values.
 fn filled() -> Fixture {
-    let fixture = Fixture::new(Engine::Sqlite);
+    let fixture = Fixture::new(Backend::Sqlite);
     let long = "v".repeat(1000);
     let entries: Vec<_> = (1..=100)
         .map(|n| set(n, &format!("key-{n:03}"), &long))
@@ -55,20 +55,24 @@ fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
         let installed = inspected.and_then(|_| fixture.store.install_snapshot(&snapshot));
         discard_snapshot(&snapshot).unwrap();
         let wanted = if installed.is_ok() { &sent } else { &before };
-        assert!(contents(&*fixture.store) == *wanted, "{:?}", fixture.engine);
+        assert!(
+            contents(&*fixture.store) == *wanted,
+            "{:?}",
+            fixture.backend
+        );
         // Where it was refused, it is sent again.
         fixture.store.install_snapshot(&arrive()).unwrap();
-        assert!(contents(&*fixture.store) == sent, "{:?}", fixture.engine);
+        assert!(contents(&*fixture.store) == sent, "{:?}", fixture.backend);
     }
 }
 
 #[test]
 fn a_rollback_journal_beside_the_database_does_not_get_into_the_snapshot_that_replaces_it() {
-    let (other, mut fixture) = (filled(), Fixture::new(Engine::Sqlite));
+    let (other, mut fixture) = (filled(), Fixture::new(Backend::Sqlite));
     fixture.store.apply(&[set(1, "old", "value")]).unwrap();
     let snapshot = fixture.empty_file("snapshot");
     other.store.write_snapshot(&snapshot).unwrap();
-    let [_, _, journal] = sqlite_companions(&file(Engine::Sqlite, fixture.dir.path()));
+    let [_, _, journal] = sqlite_companions(&file(Backend::Sqlite, fixture.dir.path()));
     std::fs::write(&journal, journal_of_another(&snapshot)).unwrap();
     fixture.store.install_snapshot(&snapshot).unwrap();
     fixture.reopen();

@@ -86,7 +86,7 @@ fn a_fault_in_any_page_costs_at_most_the_keys_of_that_page_and_these_are_named()
     for fixture in Fixture::on_disk() {
         let rows = fill(&fixture);
         fixture.store.close().unwrap();
-        let path = file(fixture.engine, fixture.dir.path());
+        let path = file(fixture.backend, fixture.dir.path());
         let is_sqlite = path.ends_with("state-machine.db");
         let intact = std::fs::read(&path).unwrap();
         assert_eq!(check(&path, &rows, "none"), Some(0));
@@ -130,7 +130,7 @@ fn leaves_of_redb_that_have_one_version_are_saved_whole_without_the_page_above_t
     fixture.store.apply(&entries()).unwrap();
     let rows = contents(fixture.store.as_ref());
     fixture.store.close().unwrap();
-    let path = file(fixture.engine, fixture.dir.path());
+    let path = file(fixture.backend, fixture.dir.path());
     let mut bytes = std::fs::read(&path).unwrap();
     let branches = bytes.chunks_mut(PAGE_BYTES).filter(|page| page[0] == 2);
     assert!(branches.map(|page| page.fill(0)).count() > 0);
@@ -233,7 +233,7 @@ fn no_value_is_suspect_if_the_rows_match_their_checksum() {
     let fixture = Fixture::on_disk().into_iter().next().unwrap();
     fill(&fixture);
     fixture.store.close().unwrap();
-    let path = file(fixture.engine, fixture.dir.path());
+    let path = file(fixture.backend, fixture.dir.path());
     let mut bytes = std::fs::read(&path).unwrap();
     let usable = PAGE_BYTES - usize::from(bytes[20]);
     // As another program leaves the pages that it writes.

@@ -1,11 +1,11 @@
-//! A snapshot of any engine installs into any other, whole or not at all.
+//! A snapshot of any backend installs into any other, whole or not at all.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{ENGINES, Engine, Fixture, ON_DISK, at, contents, digest, once, set};
+use super::{BACKENDS, Backend, Fixture, ON_DISK, at, contents, digest, once, set};
 use crate::format::entry::{Entry, Outcome, Payload, Plain};
 use crate::format::raft_metadata::Membership;
 use crate::fs::names;
@@ -42,9 +42,9 @@ fn remembered(index: u64, key: &str) -> Entry {
 }
 
 #[test]
-fn a_snapshot_of_any_engine_installs_into_any_engine() {
-    for from in ENGINES {
-        for to in ENGINES {
+fn a_snapshot_of_any_backend_installs_into_any_backend() {
+    for from in BACKENDS {
+        for to in BACKENDS {
             let (old, mut new) = (Fixture::new(from), Fixture::new(to));
             old.store.apply(&[membership(0)]).unwrap();
             fill(&*old.store, 1, 700);
@@ -72,7 +72,7 @@ fn a_snapshot_of_any_engine_installs_into_any_engine() {
             assert_eq!(digests.0.idempotency.rows, 2);
             new.store.apply(&[set(703, "after", "y")]).unwrap();
             assert_eq!(new.get("after").as_deref(), Some("y"));
-            if to != Engine::Memory {
+            if to != Backend::Memory {
                 new.reopen();
                 assert_eq!(contents(&*new.store).len(), 503);
                 assert_eq!(new.store.applied().last_applied, Some(at(703)));
@@ -105,7 +105,7 @@ fn earlier_snapshot(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_snapshot_of_release_0_1_0_installs_into_any_engine() {
+fn a_snapshot_of_release_0_1_0_installs_into_any_backend() {
     for fixture in Fixture::all() {
         let snapshot = earlier_snapshot(fixture.dir.path());
         let applied = fixture.store.install_snapshot(&snapshot).unwrap();
@@ -132,13 +132,13 @@ fn at_feature_level_0_a_snapshot_has_the_tables_of_release_0_1_0_and_no_other() 
         fixture.store.write_snapshot(&snapshot).unwrap();
         let known = statements(&earlier_snapshot(fixture.dir.path()));
         let found = statements(&snapshot);
-        assert!(found.is_subset(&known), "{:?}: {found:#?}", fixture.engine);
+        assert!(found.is_subset(&known), "{:?}: {found:#?}", fixture.backend);
     }
 }
 
 #[test]
 fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
-    let (old, mut new) = (Fixture::new(Engine::Sqlite), Fixture::new(Engine::Memory));
+    let (old, mut new) = (Fixture::new(Backend::Sqlite), Fixture::new(Backend::Memory));
     for round in 0..2 {
         fill(&*old.store, 1 + 100 * round, 100);
         let snapshot = new.empty_file("snapshot");
@@ -150,10 +150,11 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
         assert_eq!(contents(&*new.store), contents(&*old.store));
     }
     // A corrupt one is an error, and never an empty state machine.
-    let kept = super::file(Engine::Memory, new.dir.path());
+    let kept = super::file(Backend::Memory, new.dir.path());
     std::fs::write(kept, [7; 8192]).unwrap();
     assert!(
-        crate::storage::memory::Memory::open(&super::file(Engine::Memory, new.dir.path())).is_err()
+        crate::storage::memory::Memory::open(&super::file(Backend::Memory, new.dir.path()))
+            .is_err()
     );
 }
 
@@ -161,7 +162,7 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
 #[test]
 fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
     for fixture in Fixture::all() {
-        let other = Fixture::new(Engine::Memory);
+        let other = Fixture::new(Backend::Memory);
         fill(&*other.store, 1, 10);
         let snapshots = ["first", "second"].map(|name| fixture.empty_file(name));
         for snapshot in &snapshots {
@@ -169,13 +170,13 @@ fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
         }
         // Only from then on does one in memory have a file.
         fixture.store.install_snapshot(&snapshots[0]).unwrap();
-        let path = super::file(fixture.engine, fixture.dir.path());
+        let path = super::file(fixture.backend, fixture.dir.path());
         let theirs = fixture.dir.path().join("theirs");
         std::fs::write(&theirs, "newer").unwrap();
         std::fs::rename(&theirs, &path).unwrap();
         let refused = fixture.store.install_snapshot(&snapshots[1]).unwrap_err();
         let is_replaced = matches!(refused, StorageError::Replaced(_));
-        assert!(is_replaced, "{:?}: {refused}", fixture.engine);
+        assert!(is_replaced, "{:?}: {refused}", fixture.backend);
         assert_eq!(std::fs::read(&path).unwrap(), b"newer");
     }
 }
@@ -232,7 +233,7 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
                     fixture.store.apply(&[all_equal(index)]).unwrap();
                 }
             });
-            let other = Fixture::new(Engine::Memory);
+            let other = Fixture::new(Backend::Memory);
             for n in 0..10 {
                 let snapshot = fixture.empty_file(&format!("snapshot-{n}"));
                 let covered = fixture.store.write_snapshot(&snapshot).unwrap();
@@ -244,7 +245,7 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
                 assert!(
                     found.values().all(|value| *value == wanted),
                     "{:?}",
-                    fixture.engine
+                    fixture.backend
                 );
             }
             stop.store(true, Ordering::Relaxed);
@@ -276,7 +277,7 @@ fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
             let snapshot = fixture.dir.path().join(format!("snapshot-{n}"));
             std::fs::write(&snapshot, content).unwrap();
             let refused = fixture.store.install_snapshot(&snapshot);
-            assert!(refused.is_err(), "{:?}: {n}", fixture.engine);
+            assert!(refused.is_err(), "{:?}: {n}", fixture.backend);
         }
         let missing = fixture.dir.path().join("missing");
         assert!(fixture.store.install_snapshot(&missing).is_err());
@@ -308,7 +309,7 @@ fn a_snapshot_with_extra_schema_objects_or_invalid_text_is_refused() {
             connection.execute_batch(change).unwrap();
             connection.close().unwrap();
             let refused = fixture.store.install_snapshot(&snapshot);
-            assert!(refused.is_err(), "{:?}: {change}", fixture.engine);
+            assert!(refused.is_err(), "{:?}: {change}", fixture.backend);
         }
         assert_eq!(contents(&*fixture.store), wanted);
     }
@@ -328,7 +329,7 @@ fn a_snapshot_whose_idempotent_writes_are_corrupt_is_refused() {
         assert!(
             fixture.store.install_snapshot(&snapshot).is_err(),
             "{:?}",
-            fixture.engine
+            fixture.backend
         );
         let again = fixture.store.apply(&[remembered(2, "k")]).unwrap();
         assert_eq!(
@@ -361,7 +362,7 @@ fn reads_during_an_installation_see_the_old_or_the_new_state() {
                 });
             }
             for n in 1..10_u64 {
-                let other = Fixture::new(Engine::Memory);
+                let other = Fixture::new(Backend::Memory);
                 let value = n.to_string();
                 let entries = [set(10 * n, "a", &value), set(10 * n + 1, "b", &value)];
                 other.store.apply(&entries).unwrap();
@@ -382,12 +383,12 @@ fn install_in_a_process_of_its_own() {
     let Some(dir) = std::env::var_os("ASPEN_TEST_INSTALL_DIR") else {
         return;
     };
-    let (dir, engine) = (Path::new(&dir), std::env::var("ASPEN_TEST_ENGINE"));
-    let engine = match engine.unwrap().as_str() {
-        "Sqlite" => Engine::Sqlite,
-        _ => Engine::Redb,
+    let (dir, backend) = (Path::new(&dir), std::env::var("ASPEN_TEST_ENGINE"));
+    let backend = match backend.unwrap().as_str() {
+        "Sqlite" => Backend::Sqlite,
+        _ => Backend::Redb,
     };
-    let store = super::open(engine, dir);
+    let store = super::open(backend, dir);
     // Stays in the write-ahead log.
     store.apply(&[set(2, "a", "old")]).unwrap();
     store.install_snapshot(&dir.join("snapshot")).unwrap();
@@ -398,17 +399,17 @@ fn install_in_a_process_of_its_own() {
 #[cfg(debug_assertions)]
 fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
     use std::os::unix::process::ExitStatusExt as _;
-    for engine in ON_DISK {
+    for backend in ON_DISK {
         let mut died = 0_u64;
         let mut new_state = false;
         for crash_at in 1.. {
-            let fixture = Fixture::new(engine);
+            let fixture = Fixture::new(backend);
             fixture
                 .store
                 .apply(&[set(1, "a", "old"), set(2, "b", "old")])
                 .unwrap();
             fixture.store.close().unwrap();
-            let other = Fixture::new(Engine::Memory);
+            let other = Fixture::new(Backend::Memory);
             fill(&*other.store, 1, 50);
             other
                 .store
@@ -420,18 +421,18 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
             let child = Command::new(std::env::current_exe().unwrap())
                 .args([name, "--exact", "--ignored", "--nocapture"])
                 .env("ASPEN_TEST_INSTALL_DIR", fixture.dir.path())
-                .env("ASPEN_TEST_ENGINE", format!("{engine:?}"))
+                .env("ASPEN_TEST_ENGINE", format!("{backend:?}"))
                 .env("ASPEN_TEST_CRASH_AT", crash_at.to_string())
                 .output()
                 .unwrap();
             let killed = child.status.signal().is_some();
             assert!(killed || child.status.success(), "{child:?}");
-            let store = super::open(engine, fixture.dir.path());
+            let store = super::open(backend, fixture.dir.path());
             let keys = ["a".to_owned(), "b".to_owned()];
             let found = store.get(&keys).unwrap();
             let index = store.applied().last_applied.unwrap().index;
             match found[0].as_deref() {
-                Some("old") => assert!(index == 2 && !new_state, "{engine:?} at {crash_at}"),
+                Some("old") => assert!(index == 2 && !new_state, "{backend:?} at {crash_at}"),
                 _ => {
                     assert_eq!((found[0].as_deref(), index), (Some("new"), 52));
                     assert_eq!(contents(&*store).len(), 52);
@@ -444,6 +445,6 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
             }
             died += 1;
         }
-        assert!(new_state && died > 3, "{engine:?} died {died} times");
+        assert!(new_state && died > 3, "{backend:?} died {died} times");
     }
 }

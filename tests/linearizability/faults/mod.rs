@@ -385,7 +385,7 @@ pub(crate) const LOST_DISK: Fault = Fault {
     },
 };
 
-/// A node goes over to the other engine: by a start to SQLite, by hand back to redb.
+/// A node goes over to the other backend: by a start to SQLite, by hand back to redb.
 pub(crate) const MIGRATE: Fault = Fault {
     name: "migrate",
     inject: |testbed, rng| {
@@ -394,7 +394,7 @@ pub(crate) const MIGRATE: Fault = Fault {
             true => testbed.stop(victim),
             false => testbed.kill(victim),
         }
-        testbed.change_engine(victim);
+        testbed.change_backend(victim);
         testbed.start(victim);
     },
 };
@@ -405,9 +405,9 @@ pub(crate) const MIGRATE_LIVE: Fault = Fault {
     inject: |testbed, rng| {
         let victim = victim(testbed, rng);
         testbed.stop(victim);
-        testbed.change_engine(victim);
+        testbed.change_backend(victim);
         if testbed.slots[&victim].backend == "redb" {
-            testbed.change_engine(victim);
+            testbed.change_backend(victim);
         }
         let hold = Hold::at([COPY, PUBLISH][rng.random_range(0..2)]);
         let mut live = Vec::from(

@@ -35,8 +35,8 @@ fn served_live(bytes: &[u8]) -> Option<u64> {
         max_bytes: usize::MAX,
         ..Range::default()
     };
-    let engine = LiveEngine::open(*source, locked.dir(), 1).ok()?;
-    Some(engine.scan(&all).ok()?.pairs.len() as u64)
+    let backend = LiveEngine::open(*source, locked.dir(), 1).ok()?;
+    Some(backend.scan(&all).ok()?.pairs.len() as u64)
 }
 
 /// Converts a file whose key-value table is the tree that `make` writes. Returns three results: for

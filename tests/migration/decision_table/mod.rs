@@ -216,7 +216,7 @@ proptest! {
                 backend == Backend::Sqlite && !r && !s && found.orphans.is_empty()
             }
             Decision::FreshRedb => backend == Backend::Redb && !r && !s,
-            // No engine is opened, and nothing is copied, while the other engine has data too.
+            // No backend is opened, and nothing is copied, while the other backend has data too.
             Decision::OpenSqlite => backend == Backend::Sqlite && s && !r,
             Decision::Migrate => {
                 backend == Backend::Sqlite && r && !s && found.orphans.is_empty()

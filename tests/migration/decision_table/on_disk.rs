@@ -371,7 +371,7 @@ fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_ad
 }
 
 #[test]
-fn the_redb_backend_refuses_files_of_both_engines_as_an_unfinished_rollback() {
+fn the_redb_backend_refuses_files_of_both_backends_as_an_unfinished_rollback() {
     let fixture = golden("ordinary-redb-4.6-clean");
     let dir = fixture.unpack();
     start(&dir, Backend::Sqlite).unwrap();

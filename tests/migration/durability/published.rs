@@ -76,7 +76,7 @@ fn assert_synced_before(calls: &[Call], file: &Path, rename: &Call) {
     };
     let created = before().filter(creates).last();
     let created = created.unwrap_or_else(|| panic!("{file:?} is never created"));
-    // The `fdatasync` of an engine leaves out the owner and the mode.
+    // The `fdatasync` of a backend leaves out the owner and the mode.
     let mut since = before().filter(|it| it.began > created.ended);
     let is_durable = since.any(|it| it.is(&["fsync"]) && it.file() == file);
     assert!(is_durable, "{file:?} is renamed without an fsync");

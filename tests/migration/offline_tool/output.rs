@@ -40,7 +40,7 @@ fn full_verify_needs_no_verify_and_prints_all_keys_and_the_checksum() {
 }
 
 #[test]
-fn a_conversion_to_redb_prints_the_same_steps_with_the_engines_exchanged() {
+fn a_conversion_to_redb_prints_the_same_steps_with_the_backends_exchanged() {
     let work = legacy_node();
     run(&mut tool(&work, REDB, SQLITE));
     std::fs::remove_file(work.join(REDB)).unwrap();

@@ -436,7 +436,7 @@ fn failing_removal(trace: &Path, name: &str) -> String {
 /// Regression test: the last legacy version kept SQLite in `state-machine.redb`. The guide's command
 /// then wrote redb into `state-machine.db`.
 #[test]
-fn a_target_with_the_standard_name_of_the_other_engine_is_refused() {
+fn a_target_with_the_standard_name_of_the_other_backend_is_refused() {
     let work = legacy_node();
     let refuses = |source, target, code, advice| {
         let run = run(&mut tool(&work, source, target));

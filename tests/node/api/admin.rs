@@ -60,7 +60,7 @@ fn a_checkpoint_empties_the_write_ahead_log_and_reports_pages_and_sizes() {
 }
 
 #[test]
-fn an_engine_without_a_write_ahead_log_has_nothing_to_checkpoint() {
+fn a_backend_without_a_write_ahead_log_has_nothing_to_checkpoint() {
     for backend in ["redb", "memory"] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
@@ -119,7 +119,7 @@ fn a_backup_is_downloaded_as_a_complete_database_with_a_file_name() {
 }
 
 #[test]
-fn a_digest_is_the_same_on_every_engine() {
+fn a_digest_is_the_same_on_every_backend() {
     let mut digests = Vec::new();
     for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();

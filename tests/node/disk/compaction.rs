@@ -14,7 +14,7 @@ use common::paths::ctl_program;
 use common::seed::one_of;
 use common::{finished, listing};
 
-const ENGINES: [(&str, &str); 2] = [
+const BACKENDS: [(&str, &str); 2] = [
     ("sqlite", "state-machine.db"),
     ("redb", "state-machine.redb"),
 ];
@@ -73,7 +73,7 @@ fn digest(address: SocketAddr) -> Value {
 /// Regression: the backup was a copy of every page, with the deleted values in them.
 #[test(slow)]
 fn a_backup_holds_live_data_only() {
-    for (backend, _) in one_of(ENGINES) {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
         let mut node = launch(&dir.join("data"), backend).start();
         let address = node.ready();
@@ -88,7 +88,7 @@ fn a_backup_holds_live_data_only() {
 
 #[test(slow)]
 fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() {
-    for (backend, name) in one_of(ENGINES) {
+    for (backend, name) in one_of(BACKENDS) {
         let dir = scratch();
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
@@ -122,7 +122,7 @@ fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() 
 
 #[test(slow)]
 fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
-    for (backend, _) in one_of(ENGINES) {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
         let start = || launch(&dir, backend).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
         let mut node = start().start();
@@ -154,7 +154,7 @@ fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
 
 #[test(slow)]
 fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_file() {
-    for (backend, _) in one_of(ENGINES) {
+    for (backend, _) in one_of(BACKENDS) {
         let (root, mut kills) = (scratch(), 0);
         let (dir, trace) = (root.join("data"), root.join("trace"));
         let mut node = launch(&dir, backend).start();

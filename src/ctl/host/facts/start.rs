@@ -57,7 +57,7 @@ impl StartFacts {
         let dry_run = DryRunResult::of(loaded, replaces_running_node);
         let mut space_for_migration = None;
         if let Some(data) = data
-            && data.engine == Kind::Redb
+            && data.backend == Kind::Redb
             && dry_run.errors.is_empty()
         {
             let dir = &loaded.settings.node.data_dir;

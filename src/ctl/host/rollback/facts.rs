@@ -178,7 +178,7 @@ fn shape_of(data: &DataSummary) -> DataShape {
 /// The warnings of a rollback, for a legacy node that an undo may have put on SQLite.
 pub(in crate::ctl::host) fn legacy_limits(dir: &DataDir) -> Vec<String> {
     match DataSummary::read(dir) {
-        Ok(Some(data)) if data.engine == Kind::Sqlite => {
+        Ok(Some(data)) if data.backend == Kind::Sqlite => {
             let limits = limits(Kind::Sqlite, shape_of(&data));
             limits.iter().map(|limit| format!("{limit}.")).collect()
         }

@@ -228,8 +228,8 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
 
 /// Metrics of the storage and the disk.
 fn storage(aspen: &mut Registry, status: &RaftStatus) {
-    let engine = Info::new([("backend", status.backend)]);
-    aspen.register("storage", "The backend of the state machine", engine);
+    let backend = Info::new([("backend", status.backend)]);
+    aspen.register("storage", "The backend of the state machine", backend);
     let (database, wal) = (Some(status.sizes.database), status.sizes.wal);
     let log = Some(status.log_bytes);
     let disk = status.disk;

@@ -17,7 +17,7 @@ const MAX_LOCAL_IN_TABLE: u64 = USABLE - 35;
 const MAX_LOCAL_IN_INDEX: u64 = (USABLE - 12) * 64 / 255 - 23;
 const MIN_LOCAL_BYTES: u64 = (USABLE - 12) * 32 / 255 - 23;
 
-/// Estimates the copy's size by filling pages as the engines fill them.
+/// Estimates the copy's size by filling pages as the backends fill them.
 #[derive(Debug, Default)]
 pub(super) struct CopySize {
     pub(super) rows: u64,
@@ -33,7 +33,7 @@ pub(super) struct CopySize {
 }
 
 impl CopySize {
-    /// Adds the next row in key order. Returns a problem if the engine `kind` cannot hold the row.
+    /// Adds the next row in key order. Returns a problem if the backend `kind` cannot hold the row.
     pub(super) fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
         let bytes = (key.len() + value.len()) as u64;
         self.add(key.len() as u64, bytes);
@@ -90,7 +90,7 @@ impl CopySize {
         local + varint_len(payload) + POINTERS
     }
 
-    /// The size of the copy in the engine `kind`.
+    /// The size of the copy in the backend `kind`.
     pub(super) fn bytes(&self, kind: Kind) -> u64 {
         match kind {
             Kind::Sqlite => self.sqlite_bytes(),

@@ -101,7 +101,7 @@ pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectErro
     inspect_at(dir, &Places::usual(dir), backend)
 }
 
-/// Where the state machine of each engine is, if it exists.
+/// Where the state machine of each backend is, if it exists.
 #[derive(Debug)]
 pub(crate) struct Places {
     /// `None` if its name is taken by the SQLite state machine.

@@ -18,12 +18,12 @@ fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_c
     store.close().unwrap();
     assert_ne!(std::fs::read(&path).unwrap(), on_disk);
     std::fs::write(&path, on_disk).unwrap();
-    let store = SqliteEngine::open(&path, 3).unwrap();
+    let store = SqliteBackend::open(&path, 3).unwrap();
     assert_eq!(store.persist().unwrap().unwrap().index, 1);
     store.checkpoint().unwrap();
     store.close().unwrap();
     drop(shell);
-    let store = SqliteEngine::open(&path, 3).unwrap();
+    let store = SqliteBackend::open(&path, 3).unwrap();
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
 }
@@ -55,7 +55,7 @@ fn rows(connection: &Connection, like: &str) -> usize {
 }
 
 /// Makes SQLite write pages to the log in the middle of a transaction.
-fn with_a_small_cache(store: &SqliteEngine) {
+fn with_a_small_cache(store: &SqliteBackend) {
     let writer = store.database.writer.lock();
     let connection = &writer.as_ref().unwrap().connection;
     connection.pragma_update(None, "cache_size", 10).unwrap();

@@ -11,7 +11,7 @@ use crate::format::entry::{Plain, Request, Transaction};
 use crate::statefile::reader::Source;
 use crate::statefile::reader::salvage::{Salvaged, salvage};
 use crate::storage::tests::faults::PAGE_BYTES;
-use crate::storage::tests::{Engine, Fixture, contents, entry, file, once, open, set};
+use crate::storage::tests::{Backend, Fixture, contents, entry, file, once, open, set};
 
 /// The value and the TTL of each key.
 type Rows = BTreeMap<String, (String, Option<u32>)>;
@@ -56,7 +56,7 @@ fn fill(fixture: &Fixture, rng: &mut StdRng) -> PathBuf {
         .store
         .apply(&[once(4, "once", Plain::Delete { key })])
         .unwrap();
-    file(Engine::Sqlite, fixture.dir.path())
+    file(Backend::Sqlite, fixture.dir.path())
 }
 
 fn rows_of(fixture: &Fixture) -> Rows {
@@ -171,7 +171,7 @@ fn destroy_runs_of_pages(path: &Path, rows: &Rows, page_bytes: usize, rng: &mut 
 
 #[test]
 fn after_any_run_of_pages_is_destroyed_every_row_on_intact_pages_is_kept() {
-    let (fixture, mut rng) = (Fixture::new(Engine::Sqlite), seeded());
+    let (fixture, mut rng) = (Fixture::new(Backend::Sqlite), seeded());
     let path = fill(&fixture, &mut rng);
     let rows = rows_of(&fixture);
     fixture.store.close().unwrap();
@@ -180,7 +180,7 @@ fn after_any_run_of_pages_is_destroyed_every_row_on_intact_pages_is_kept() {
 
 #[test]
 fn so_is_every_such_row_of_a_file_that_was_converted_from_redb() {
-    let (fixture, mut rng) = (Fixture::new(Engine::Redb), seeded());
+    let (fixture, mut rng) = (Fixture::new(Backend::Redb), seeded());
     fill(&fixture, &mut rng);
     let path = fixture.empty_file("converted.db");
     fixture.store.write_snapshot(&path).unwrap();
@@ -191,17 +191,21 @@ fn so_is_every_such_row_of_a_file_that_was_converted_from_redb() {
 fn so_is_every_such_row_of_a_file_without_page_checksums() {
     let mut rng = seeded();
     for page_bytes in [PAGE_BYTES, 512, 8192] {
-        let (engine, dir) = (Engine::Sqlite, tempfile::tempdir().unwrap());
+        let (backend, dir) = (Backend::Sqlite, tempfile::tempdir().unwrap());
         let schema = format!(
             "PRAGMA page_size = {page_bytes}; {}",
             crate::format::sqlite::SCHEMA
         );
-        Connection::open(file(engine, dir.path()))
+        Connection::open(file(backend, dir.path()))
             .unwrap()
             .execute_batch(&schema)
             .unwrap();
-        let store = open(engine, dir.path());
-        let fixture = Fixture { engine, dir, store };
+        let store = open(backend, dir.path());
+        let fixture = Fixture {
+            backend,
+            dir,
+            store,
+        };
         let path = fill(&fixture, &mut rng);
         let rows = rows_of(&fixture);
         fixture.store.close().unwrap();
@@ -227,7 +231,7 @@ fn salvage_copy(
 
 #[test]
 fn a_row_that_a_corrupt_write_ahead_log_supersedes_is_not_verified() {
-    let mut fixture = Fixture::new(Engine::Sqlite);
+    let mut fixture = Fixture::new(Backend::Sqlite);
     let path = fill(&fixture, &mut seeded());
     fixture.reopen();
     for (index, key) in (5..8).zip(rows_of(&fixture).keys()) {
@@ -243,7 +247,7 @@ fn a_row_that_a_corrupt_write_ahead_log_supersedes_is_not_verified() {
 
 #[test]
 fn what_another_program_has_copied_into_the_write_ahead_log_is_kept_and_not_verified() {
-    let fixture = Fixture::new(Engine::Sqlite);
+    let fixture = Fixture::new(Backend::Sqlite);
     let path = fill(&fixture, &mut seeded());
     let rows = rows_of(&fixture);
     fixture.store.close().unwrap();
@@ -257,7 +261,7 @@ fn what_another_program_has_copied_into_the_write_ahead_log_is_kept_and_not_veri
 
 #[test]
 fn a_page_whose_last_write_the_disk_has_dropped_is_not_verified() {
-    let mut fixture = Fixture::new(Engine::Sqlite);
+    let mut fixture = Fixture::new(Backend::Sqlite);
     let path = fill(&fixture, &mut seeded());
     fixture.reopen();
     let earlier = std::fs::read(&path).unwrap();

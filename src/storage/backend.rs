@@ -1,4 +1,4 @@
-//! What an engine has to do. `adapter` makes a
+//! What a backend has to do. `adapter` makes a
 //! [`StateMachine`](super::StateMachine) of it, and has the contracts of the methods of the same
 //! name.
 
@@ -17,7 +17,7 @@ use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::LogId;
 use crate::statefile::reader::Metadata;
 
-pub(super) trait StorageEngine: Send + Sync {
+pub(super) trait StorageBackend: Send + Sync {
     const NAME: &'static str;
     fn applied(&self) -> Applied;
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError>;
@@ -37,13 +37,13 @@ pub(super) trait StorageEngine: Send + Sync {
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
     /// `None` if the data is in memory.
-    fn file(&self) -> Option<&dyn EngineFile>;
-    /// True once the engine is being closed.
+    fn file(&self) -> Option<&dyn BackendFile>;
+    /// True once the backend is being closed.
     fn closing(&self) -> &Arc<AtomicBool>;
     fn close(&self) -> Result<(), StorageError>;
 }
 
-/// An engine that can run a transaction before it is known whether to commit it.
+/// A backend that can run a transaction before it is known whether to commit it.
 pub trait SpeculativeApply {
     /// Like `apply_entries`, but calls `may_commit` just before the commit. Reads go on while that
     /// waits, and see nothing of the entries.
@@ -57,8 +57,8 @@ pub trait SpeculativeApply {
     ) -> Result<Vec<Effect>, StorageError>;
 }
 
-/// The file of an engine.
-pub(super) trait EngineFile {
+/// The file of a backend.
+pub(super) trait BackendFile {
     fn path(&self) -> &Path;
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
     /// Without the ttls.
@@ -70,11 +70,11 @@ pub(super) trait EngineFile {
     fn sizes(&self) -> Sizes;
     fn reclaimable(&self) -> Option<u64>;
     fn page_gauge(&self) -> PageGauge;
-    fn wal(&self) -> Option<&dyn EngineWal>;
+    fn wal(&self) -> Option<&dyn BackendWal>;
 }
 
-/// The write-ahead log of an engine.
-pub(super) trait EngineWal {
+/// The write-ahead log of a backend.
+pub(super) trait BackendWal {
     fn finish_apply(&self);
     fn require_own_content(&self) -> Result<(), StorageError>;
     fn pause(&self) -> Duration;
