@@ -6,7 +6,7 @@ use super::{Node, blocking_step, request_error};
 use crate::format::wire::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::fs::names::DataDir;
 use crate::raft::corruption::actions::accept;
-use crate::raft::corruption::actions::forwarded_read::{self, Wanted};
+use crate::raft::corruption::actions::forwarded_read::{self, ReadTarget};
 use crate::raft::corruption::backup_reach::BackupReach;
 use crate::raft::corruption::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
@@ -66,7 +66,7 @@ impl Node {
     pub(super) async fn read_elsewhere(
         &self,
         error: ServeError,
-        wanted: Wanted,
+        target: ReadTarget,
         consistency: Consistency,
     ) -> Result<QueryResult, ServeError> {
         let is_corruption = match &error {
@@ -80,7 +80,7 @@ impl Node {
         // Boxed, or each read would carry this large future.
         Box::pin(forwarded_read::forward(
             &self.0.context,
-            wanted,
+            target,
             consistency,
         ))
         .await
@@ -91,23 +91,23 @@ impl Node {
     /// node's copy once its rows are checked, whichever comes first.
     pub(super) async fn read_during_row_check(
         &self,
-        wanted: Wanted,
+        target: ReadTarget,
         consistency: Consistency,
     ) -> Result<QueryResult, ServeError> {
         let context = &self.0.context;
         let here = self.if_servable(consistency, async {
-            let read = wanted.clone().read_after_row_check(context).await;
+            let read = target.clone().read_after_row_check(context).await;
             read.map_err(request_error)
         });
         let read = tokio::select! {
             // The check must begin, however soon a member answers.
             biased;
             read = here => read,
-            Some(found) = forwarded_read::forward(context, wanted.clone(), consistency) => Ok(found),
+            Some(found) = forwarded_read::forward(context, target.clone(), consistency) => Ok(found),
         };
         match read {
             Err(error) => {
-                self.read_elsewhere(error, wanted.clone(), consistency)
+                self.read_elsewhere(error, target.clone(), consistency)
                     .await
             }
             found => found,

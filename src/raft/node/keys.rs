@@ -3,7 +3,7 @@
 use super::Node;
 use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
-use crate::raft::corruption::actions::forwarded_read::Wanted;
+use crate::raft::corruption::actions::forwarded_read::ReadTarget;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, ServeError};
 use crate::storage::{
@@ -45,11 +45,11 @@ impl Node {
         consistency: Consistency,
     ) -> Result<KeyAt, ServeError> {
         let read = self.0.reads.get(key.clone(), consistency);
-        let wanted = Wanted::Key(key);
+        let target = ReadTarget::Key(key);
         let mut found = match self.if_servable(consistency, read).await {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) => Box::pin(self.read_during_row_check(wanted, consistency)).await?,
-            Err(error) => self.read_elsewhere(error, wanted, consistency).await?,
+            Ok(None) => Box::pin(self.read_during_row_check(target, consistency)).await?,
+            Err(error) => self.read_elsewhere(error, target, consistency).await?,
         };
         Ok(KeyAt {
             index: found.index,
@@ -124,7 +124,7 @@ impl Node {
         consistency: Consistency,
         scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
     ) -> Result<QueryResult, ServeError> {
-        let wanted = Wanted::Page(range.clone());
+        let target = ReadTarget::Page(range.clone());
         let read = Box::pin(async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
                 self.0.client.confirm_shared(confirmation).await?;
@@ -136,8 +136,8 @@ impl Node {
         });
         match self.if_servable(consistency, read).await {
             Ok(Some(found)) => Ok(found),
-            Ok(None) => Box::pin(self.read_during_row_check(wanted, consistency)).await,
-            Err(error) => self.read_elsewhere(error, wanted, consistency).await,
+            Ok(None) => Box::pin(self.read_during_row_check(target, consistency)).await,
+            Err(error) => self.read_elsewhere(error, target, consistency).await,
         }
     }
 

@@ -30,12 +30,12 @@ const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// What to read. The number of a variant is on the wire, here and below.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Wanted {
+pub(crate) enum ReadTarget {
     Key(String),
     Page(#[serde(with = "RangeMessage")] Range),
 }
 
-impl Wanted {
+impl ReadTarget {
     fn query(&self) -> Query<'_> {
         match self {
             Self::Key(key) => Query::Keys(std::slice::from_ref(key)),
@@ -78,8 +78,8 @@ enum ConsistencyMessage {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Question {
-    wanted: Wanted,
+struct ForwardedRead {
+    wanted: ReadTarget,
     #[serde(with = "ConsistencyMessage")]
     consistency: Consistency,
 }
@@ -96,11 +96,11 @@ struct ForwardedResponse {
 /// `None` if no other member answers.
 pub(crate) async fn forward(
     context: &Context,
-    wanted: Wanted,
+    wanted: ReadTarget,
     consistency: Consistency,
 ) -> Option<QueryResult> {
-    let question = Bytes::from(
-        encode(&Question {
+    let request = Bytes::from(
+        encode(&ForwardedRead {
             wanted,
             consistency,
         })
@@ -112,13 +112,13 @@ pub(crate) async fn forward(
     let mut pending = FuturesUnordered::new();
     let response: ForwardedResponse = loop {
         if let Some(member) = unasked.pop() {
-            let question = question.clone();
+            let request = request.clone();
             pending.push(async move {
                 let link = context
                     .peers
                     .link(member.id, &member.address, CONNECT_TIME)
                     .await?;
-                link.unary(grpc::READ, question, REQUEST_TIME).await
+                link.unary(grpc::READ, request, REQUEST_TIME).await
             });
         }
         match timeout(HEDGE_AFTER, pending.next()).await {
@@ -143,24 +143,24 @@ pub(in crate::raft) async fn respond(
     leader: &LeaderClient,
     mut messages: Streaming<Bytes>,
 ) -> Result<Bytes, Status> {
-    let question: Question = decode(&next_message(&mut messages).await?)
+    let request: ForwardedRead = decode(&next_message(&mut messages).await?)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let corruption = &leader.context.condition.corruption;
     corruption.ensure_intact().map_err(internal_error)?;
-    if let Some(confirmation) = leader.confirmation(question.consistency) {
+    if let Some(confirmation) = leader.confirmation(request.consistency) {
         let confirmed = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await;
         confirmed.map_err(internal_error)?;
     }
     let machine = Arc::clone(&leader.context.state_machine);
-    let wanted = question.wanted.clone();
-    let lane = match wanted {
-        Wanted::Key(_) => &READS,
-        Wanted::Page(_) => &SCANS,
+    let target = request.wanted.clone();
+    let lane = match target {
+        ReadTarget::Key(_) => &READS,
+        ReadTarget::Page(_) => &SCANS,
     };
-    let reading = lane.run(move || without_row_check(|| machine.read(wanted.query())));
+    let reading = lane.run(move || without_row_check(|| machine.read(target.query())));
     let read = match reading.await.map_err(internal_error)?.transpose() {
         Some(read) => read,
-        None => question.wanted.read_after_row_check(&leader.context).await,
+        None => request.wanted.read_after_row_check(&leader.context).await,
     };
     let found = read.map_err(|error| {
         corruption.note(&error);
@@ -185,15 +185,15 @@ mod tests {
 
     #[test]
     fn the_bytes_of_the_messages_never_change() {
-        let question = |wanted, consistency| {
-            encode(&Question {
+        let request = |wanted, consistency| {
+            encode(&ForwardedRead {
                 wanted,
                 consistency,
             })
             .unwrap()
         };
         assert_eq!(
-            question(Wanted::Key("k".into()), Consistency::Stale),
+            request(ReadTarget::Key("k".into()), Consistency::Stale),
             b"\0\0\0\0\x01\0\0\0\0\0\0\0k\x03\0\0\0"
         );
         let range = Range {
@@ -203,7 +203,7 @@ mod tests {
             max_bytes: 3,
         };
         assert_eq!(
-            question(Wanted::Page(range), Consistency::Lease),
+            request(ReadTarget::Page(range), Consistency::Lease),
             b"\x01\0\0\0\x01\0\0\0\0\0\0\0p\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0"
         );
         let response = ForwardedResponse {
