@@ -16,7 +16,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use tokio::sync::watch;
 
 use super::refusals;
-use super::rights::{Need, TokenRole, foreign_key};
+use super::rights::{Permission, TokenRole, foreign_key};
 use crate::config::sections::HttpSection;
 use crate::config::settings::Secret;
 use crate::http::messages::error::{ApiError, Code};
@@ -82,15 +82,15 @@ impl Auth {
         self.0.borrow().anybody.is_some()
     }
 
-    /// Refuses a request whose token does not suffice for the `need` of its path.
+    /// Refuses a request whose token does not suffice for the `permission` of its path.
     pub(crate) fn admit(
         &self,
-        need: Option<Need<'_>>,
+        permission: Option<Permission<'_>>,
         token: Option<&[u8]>,
     ) -> Result<Caller, ApiError> {
         let caller = self.caller(token);
-        if let Some(need) = need {
-            caller.require(need)?;
+        if let Some(permission) = permission {
+            caller.require(permission)?;
         }
         Ok(caller)
     }
@@ -99,11 +99,11 @@ impl Auth {
     /// fault, so it is not logged or counted, unless its token is wrong, or missing where keys need one.
     pub(crate) fn admit_probe(
         &self,
-        need: Need<'_>,
+        permission: Permission<'_>,
         token: Option<&[u8]>,
     ) -> Result<Caller, ApiError> {
         let caller = self.caller(token);
-        caller.decide(need, true)?;
+        caller.decide(permission, true)?;
         Ok(caller)
     }
 
@@ -134,16 +134,16 @@ impl Caller {
     }
 
     /// A refusal is logged and counted.
-    pub(crate) fn require(&self, need: Need<'_>) -> Result<(), ApiError> {
-        self.decide(need, false)
+    pub(crate) fn require(&self, permission: Permission<'_>) -> Result<(), ApiError> {
+        self.decide(permission, false)
     }
 
-    fn decide(&self, need: Need<'_>, is_probe: bool) -> Result<(), ApiError> {
+    fn decide(&self, permission: Permission<'_>, is_probe: bool) -> Result<(), ApiError> {
         let tokens = self.auth.0.borrow();
         let role = self.role(&tokens);
         if role
             .or(tokens.anybody.as_ref())
-            .is_some_and(|it| it.allows(need))
+            .is_some_and(|it| it.allows(permission))
         {
             return Ok(());
         }
@@ -160,16 +160,16 @@ impl Caller {
             refusals::record(refusals::UNKNOWN, "a token that this node knows");
             return Err(refusal);
         };
-        let right = match need {
-            Need::Admin if !tokens.has_admin => {
+        let right = match permission {
+            Permission::Admin if !tokens.has_admin => {
                 "an admin token, and none is set; set http.admin_token and reload the node"
             }
-            _ => need.right(),
+            _ => permission.right(),
         };
         let mut message = format!("this request needs {right}");
         if let TokenRole::Client(name, client) = role {
             message = format!("the token is that of [http.clients.{name}], and {message}");
-            if let Need::Write(change) = need
+            if let Permission::Write(change) = permission
                 && let Some(key) = foreign_key(client, change)
             {
                 message = format!("{message}; it has none for the key {key:?}");
@@ -184,10 +184,10 @@ impl Caller {
     }
 
     /// Resolves once the caller does not have what it needs, as after a reload.
-    pub(crate) async fn until_refused(&self, need: Need<'_>) -> ApiError {
+    pub(crate) async fn until_refused(&self, permission: Permission<'_>) -> ApiError {
         let mut reloads = self.auth.0.subscribe();
         loop {
-            if let Err(refusal) = self.require(need) {
+            if let Err(refusal) = self.require(permission) {
                 return refusal;
             }
             // The sender is `self.auth`, so the channel stays open.
@@ -256,8 +256,8 @@ mod tests {
             header::AUTHORIZATION,
             format!("Bearer {shown}").parse().unwrap(),
         );
-        [Need::SomeKeys, Need::Admin].map(|need| {
-            let refusal = auth.admit(Some(need), bearer_token(&headers)).err();
+        [Permission::SomeKeys, Permission::Admin].map(|permission| {
+            let refusal = auth.admit(Some(permission), bearer_token(&headers)).err();
             refusal.map_or(200, |it| it.code().status().as_u16())
         })
     }
@@ -287,9 +287,9 @@ mod tests {
         });
         let auth = Auth::default();
         auth.set(&serde_json::from_value(http).unwrap());
-        for need in [Need::SomeKeys, Need::Monitor, Need::Admin] {
-            assert!(auth.admit(Some(need), None).is_err());
-            assert!(auth.admit(Some(need), Some(b"same")).is_ok());
+        for permission in [Permission::SomeKeys, Permission::Monitor, Permission::Admin] {
+            assert!(auth.admit(Some(permission), None).is_err());
+            assert!(auth.admit(Some(permission), Some(b"same")).is_ok());
         }
     }
 

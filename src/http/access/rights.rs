@@ -20,7 +20,7 @@ pub(super) enum TokenRole {
 
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need<'a> {
+pub(crate) enum Permission<'a> {
     /// A route for keys, or their description. Such a route asks again, once it knows the keys.
     SomeKeys,
     /// To read this key, or all keys with this prefix.
@@ -31,7 +31,7 @@ pub(crate) enum Need<'a> {
     OtherPath,
 }
 
-impl Need<'_> {
+impl Permission<'_> {
     /// Completes "this request needs". It goes into the log, so it names no key.
     pub(super) fn right(self) -> &'static str {
         match self {
@@ -57,18 +57,18 @@ impl TokenRole {
         }
     }
 
-    pub(super) fn allows(&self, need: Need<'_>) -> bool {
+    pub(super) fn allows(&self, permission: Permission<'_>) -> bool {
         let client = match self {
             Self::Admin => return true,
-            Self::AllKeys => return !matches!(need, Need::Admin),
+            Self::AllKeys => return !matches!(permission, Permission::Admin),
             Self::Client(_, client) => client,
         };
-        match need {
-            Need::SomeKeys => !client.read.is_empty() || !client.write.is_empty(),
-            Need::Read(key) => may_read(client, key),
-            Need::Write(change) => may_write(client, change),
-            Need::Monitor => client.monitor,
-            Need::Admin | Need::OtherPath => false,
+        match permission {
+            Permission::SomeKeys => !client.read.is_empty() || !client.write.is_empty(),
+            Permission::Read(key) => may_read(client, key),
+            Permission::Write(change) => may_write(client, change),
+            Permission::Monitor => client.monitor,
+            Permission::Admin | Permission::OtherPath => false,
         }
     }
 }

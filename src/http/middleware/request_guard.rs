@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
 
-use super::path_needs::need_of;
+use super::path_permissions::required_permission;
 use super::version_prefix;
 use crate::http::access::authorization::{basic_password, bearer_token};
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
@@ -95,11 +95,11 @@ impl RequestGuard {
         };
         let token = password.as_deref().or(bearer_token(request.headers()));
         let auth = self.access.auth();
-        let caller = match need_of(path) {
-            Some(need) if is_aspenctl_probe(request) || is_of_status_page(request) => {
-                auth.admit_probe(need, token)?
+        let caller = match required_permission(path) {
+            Some(permission) if is_aspenctl_probe(request) || is_of_status_page(request) => {
+                auth.admit_probe(permission, token)?
             }
-            need => auth.admit(need, token)?,
+            permission => auth.admit(permission, token)?,
         };
         request.extensions_mut().insert(caller);
         Ok(())

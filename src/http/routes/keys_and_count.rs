@@ -10,7 +10,7 @@ use super::openapi::{ConsistencyParams, ListErrors};
 use crate::format::wire::api::responses::{KeyCount, KeyPage};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::NODE_TIMEOUT;
 use crate::http::messages::{build_response, input};
@@ -38,7 +38,7 @@ pub(super) async fn list_keys(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
-    caller.require(Need::Read(&range.prefix))?;
+    caller.require(Permission::Read(&range.prefix))?;
     let read = timeout(NODE_TIMEOUT, node.read_keys(range, consistency)).await;
     let QueryResult { index, page, .. } = read.unwrap_or(Err(RequestError::Timeout.into()))?;
     let keys = Vec::from_iter(page.pairs.into_iter().map(|(key, _)| key));
@@ -72,7 +72,7 @@ pub(super) async fn count_keys(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let (prefix, consistency) = input::count(uri.query())?;
-    caller.require(Need::Read(&prefix))?;
+    caller.require(Permission::Read(&prefix))?;
     let counted = timeout(NODE_TIMEOUT, node.count_keys(prefix, consistency)).await;
     let count = counted.unwrap_or(Err(RequestError::Timeout.into()))?;
     Ok(build_response::json(StatusCode::OK, &KeyCount { count }))

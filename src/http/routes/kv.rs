@@ -16,7 +16,7 @@ use crate::format::wire::api::requests;
 use crate::format::wire::api::responses::{self, KeyValue, Reason, Removed};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input};
@@ -76,7 +76,7 @@ pub(super) async fn read(
     key: &str,
     consistency: Consistency,
 ) -> Result<KeyAt, ApiError> {
-    caller.require(Need::Read(key))?;
+    caller.require(Permission::Read(key))?;
     let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
     Ok(read.unwrap_or(Err(RequestError::Timeout.into()))?)
 }
@@ -304,7 +304,7 @@ pub(super) fn build_write(
     key: Option<String>,
 ) -> Result<Write, ApiError> {
     let key = key.map(|key| caller.scoped(key));
-    caller.require(Need::Write(&write))?;
+    caller.require(Permission::Write(&write))?;
     let Some(key) = key else {
         return Ok(write.into());
     };

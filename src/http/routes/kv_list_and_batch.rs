@@ -15,7 +15,7 @@ use crate::format::wire::api::requests;
 use crate::format::wire::api::responses::{BatchDone, KeyValue, Page};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input};
@@ -43,7 +43,7 @@ pub(super) async fn list(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
-    caller.require(Need::Read(&range.prefix))?;
+    caller.require(Permission::Read(&range.prefix))?;
     let read = timeout(NODE_TIMEOUT, node.read_page(range, consistency)).await;
     let QueryResult {
         index, page, ttls, ..

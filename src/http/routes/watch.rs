@@ -15,7 +15,7 @@ use super::watcher_slots;
 use crate::format::wire::api::watch::Changes;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, event_stream, input};
@@ -61,7 +61,7 @@ async fn begin(
     let node = app.phase().serving_node()?.clone();
     let (filter, after, wait) = input::watch(uri.query(), headers)?;
     let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
-    caller.require(Need::Read(&prefix))?;
+    caller.require(Permission::Read(&prefix))?;
     let place = watcher_slots::take()?;
     let watch = tokio::select! {
         watch = node.begin_watch(filter, after) => watch?,
@@ -104,7 +104,7 @@ impl Watcher {
         };
         let batch = tokio::select! {
             biased;
-            refusal = self.caller.until_refused(Need::Read(&self.prefix)) => return Err(refusal),
+            refusal = self.caller.until_refused(Permission::Read(&self.prefix)) => return Err(refusal),
             batch = self.watch.next_batch(give_up) => batch?,
         };
         if batch.changes.is_empty() {

@@ -23,7 +23,7 @@ use crate::format::entry::{Idempotent, Outcome, Plain, Request, Transaction};
 use crate::format::limits;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
@@ -173,7 +173,7 @@ pub(super) fn checked(
     change: Plain,
     identity: Option<(String, u128)>,
 ) -> Result<Request, ApiError> {
-    caller.require(Need::Write(&change))?;
+    caller.require(Permission::Write(&change))?;
     limits::check_plain(&change)
         .map_err(|reason| input::invalid_write(reason, Code::PathTooLong))?;
     Ok(match identity {

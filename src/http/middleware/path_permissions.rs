@@ -4,21 +4,25 @@
 //! and no value, and of other nodes only their problems. The page at `/` is static.
 
 use crate::format::wire::api::watch;
-use crate::http::access::rights::Need;
+use crate::http::access::rights::Permission;
 use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::paths as legacy_paths;
 
 /// `None` if the path is open to all.
-pub(super) fn need_of(path: &str) -> Option<Need<'static>> {
+pub(super) fn required_permission(path: &str) -> Option<Permission<'static>> {
     Some(match path {
         "/" | "/health" | "/livez" | "/readyz" => return None,
-        "/metrics" | "/status" => Need::Monitor,
-        "/api/kv" | "/api/keys" | "/api/count" | watch::PATH | "/openapi.json" => Need::SomeKeys,
-        "/admin" => Need::Admin,
-        _ if path.starts_with("/api/kv/") || legacy_paths::is_for_keys(path) => Need::SomeKeys,
-        _ if path.starts_with(RAW_PREFIX) => Need::SomeKeys,
-        _ if path.starts_with("/admin/") || legacy_paths::is_for_admins(path) => Need::Admin,
-        _ => Need::OtherPath,
+        "/metrics" | "/status" => Permission::Monitor,
+        "/api/kv" | "/api/keys" | "/api/count" | watch::PATH | "/openapi.json" => {
+            Permission::SomeKeys
+        }
+        "/admin" => Permission::Admin,
+        _ if path.starts_with("/api/kv/") || legacy_paths::is_for_keys(path) => {
+            Permission::SomeKeys
+        }
+        _ if path.starts_with(RAW_PREFIX) => Permission::SomeKeys,
+        _ if path.starts_with("/admin/") || legacy_paths::is_for_admins(path) => Permission::Admin,
+        _ => Permission::OtherPath,
     })
 }
 
@@ -29,7 +33,7 @@ mod tests {
     #[test]
     fn a_path_that_only_resembles_a_listed_one_does_not_get_its_rule() {
         for path in ["/admin", "/admin/", "/admin/shutdown", "/admin//members"] {
-            assert_eq!(need_of(path), Some(Need::Admin));
+            assert_eq!(required_permission(path), Some(Permission::Admin));
         }
         for path in [
             "",
@@ -44,7 +48,11 @@ mod tests {
             "/api/new",
             "/metrics/",
         ] {
-            assert_eq!(need_of(path), Some(Need::OtherPath), "{path}");
+            assert_eq!(
+                required_permission(path),
+                Some(Permission::OtherPath),
+                "{path}"
+            );
         }
     }
 }
