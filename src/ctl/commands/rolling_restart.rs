@@ -73,7 +73,7 @@ pub(crate) fn restart(
 ) -> Result<bool, CtlError> {
     let mut rolling = Rolling::new(client, &options.rolling, false, json);
     if options.only_endpoints {
-        client.roll_call()?;
+        client.probe_endpoints()?;
     } else {
         rolling.add_all_members()?;
     }

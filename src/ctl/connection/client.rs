@@ -113,7 +113,7 @@ impl Client {
     }
 
     /// Asks all endpoints for their status, side by side. Fails if they are of different clusters.
-    pub(crate) fn roll_call(&self) -> Result<Vec<Result<Status, CtlError>>, CtlError> {
+    pub(crate) fn probe_endpoints(&self) -> Result<Vec<Result<Status, CtlError>>, CtlError> {
         let wait = match self.endpoints().len() + self.others.len() {
             1 => Wait::Normal,
             _ => Wait::Brief,

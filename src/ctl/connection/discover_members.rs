@@ -24,7 +24,7 @@ fn fetch_statuses(client: &Client, urls: &[String]) -> Responses {
 
 fn fetch_members(client: &Client) -> Result<Responses, CtlError> {
     let named = client.endpoints();
-    let mut responses = Responses::from_iter(named.iter().cloned().zip(client.roll_call()?));
+    let mut responses = Responses::from_iter(named.iter().cloned().zip(client.probe_endpoints()?));
     // The configuration on this machine counts only if no node answers.
     let none_responds = responses.values().all(Result::is_err);
     let configured = client.others().iter().filter(|_| none_responds);

@@ -18,9 +18,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::cause::{Cause, Doubt};
+use super::endpoint_states::EndpointStates;
 use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, WATCH_PATH, Wait};
 use super::retry::{self, Decision, Failure, PAUSE, Policy};
-use super::roster::Roster;
 use crate::{Error, ErrorKind};
 
 /// How long a request is repeated by default: enough for several elections.
@@ -73,7 +73,7 @@ pub struct Connection {
     pub sender: Sender,
     endpoints: Arc<[String]>,
     caller: Caller,
-    roster: Arc<Mutex<Roster>>,
+    endpoint_states: Arc<Mutex<EndpointStates>>,
 }
 
 impl Connection {
@@ -82,7 +82,7 @@ impl Connection {
             sender,
             endpoints: endpoints.into(),
             caller,
-            roster: Arc::default(),
+            endpoint_states: Arc::default(),
         }
     }
 
@@ -99,12 +99,12 @@ impl Connection {
 
     /// The endpoints, beginning with the one that has answered last.
     pub fn by_preference(&self) -> Vec<String> {
-        self.roster.lock().order.clone()
+        self.endpoint_states.lock().order.clone()
     }
 
     /// Has the next request go to `endpoint`, a node of this cluster that answers.
     pub fn prefer(&self, endpoint: &str) {
-        self.roster.lock().prefer(endpoint);
+        self.endpoint_states.lock().prefer(endpoint);
     }
 
     /// Asks all endpoints for their status, side by side. Fails if they are of different clusters.
@@ -122,9 +122,10 @@ impl Connection {
         for (endpoint, response) in self.endpoints.iter().zip(&responses) {
             self.note(endpoint, response)?;
         }
-        let (mut roster, mut order) = (self.roster.lock(), self.endpoints.to_vec());
-        order.sort_by_key(|endpoint| !roster.checked.contains(endpoint));
-        roster.order = order;
+        let (mut endpoint_states, mut order) =
+            (self.endpoint_states.lock(), self.endpoints.to_vec());
+        order.sort_by_key(|endpoint| !endpoint_states.checked.contains(endpoint));
+        endpoint_states.order = order;
         Ok(responses)
     }
 
@@ -166,11 +167,11 @@ impl Connection {
     }
 
     fn note(&self, endpoint: &str, status: &Result<Value, Error>) -> Result<(), Error> {
-        let mut roster = self.roster.lock();
+        let mut endpoint_states = self.endpoint_states.lock();
         if self.serves_application() {
-            roster.follow_restore(endpoint, status);
+            endpoint_states.follow_restore(endpoint, status);
         }
-        roster.note(endpoint, status)
+        endpoint_states.note(endpoint, status)
     }
 }
 
@@ -226,7 +227,7 @@ impl<'a> Call<'a> {
                 "the key or prefix is too long",
             ));
         }
-        if connection.roster.lock().order.is_empty() {
+        if connection.endpoint_states.lock().order.is_empty() {
             match connection.endpoints() {
                 [only] => connection.prefer(only),
                 _ => drop(connection.roll_call(Wait::Brief)?),
@@ -305,7 +306,7 @@ impl<'a> Call<'a> {
             match self.attempt(&endpoint) {
                 Err(error) if self.another_node_may_serve(&error) => {
                     if error.is_no_response() {
-                        connection.roster.lock().note_silence(&endpoint);
+                        connection.endpoint_states.lock().note_silence(&endpoint);
                     }
                     self.is_in_doubt |= error.may_have_happened();
                     errors.push(error);
@@ -330,9 +331,10 @@ impl<'a> Call<'a> {
         sender.timeout = sender.timeout.map(|_| self.left());
         let wait = self.hurried_wait().unwrap_or_else(|| self.usual_wait());
         self.attempts += 1;
-        let roster = self.connection.roster.lock();
-        let needs_check = roster.order.len() > 1 && !roster.checked.contains(endpoint);
-        drop(roster);
+        let endpoint_states = self.connection.endpoint_states.lock();
+        let needs_check =
+            endpoint_states.order.len() > 1 && !endpoint_states.checked.contains(endpoint);
+        drop(endpoint_states);
         if needs_check {
             let status = sender.ask(endpoint, STATUS, self.check_wait);
             self.connection.note(endpoint, &status)?;
@@ -372,7 +374,10 @@ impl<'a> Call<'a> {
     fn usual_wait(&self) -> Wait {
         let is_quick = self.retries.wait == Wait::Normal
             && (self.request.method == "GET" || self.idempotency_key.is_some());
-        if is_quick && self.attempts == 0 && self.connection.roster.lock().checked.len() > 1 {
+        if is_quick
+            && self.attempts == 0
+            && self.connection.endpoint_states.lock().checked.len() > 1
+        {
             return Wait::Brief;
         }
         self.retries.wait

@@ -80,8 +80,14 @@ impl<T: Transport> Transport for Probed<T> {
                 Err(Error::Timeout(_)) if is_busy => return Err(std::io::Error::other(Busy).into()),
                 result => return result,
             }
-            let patience = timeout.per_read.map(|patience| left().min(*patience));
-            let probe = self.agent.get(&self.url).config().timeout_global(patience);
+            let silence_timeout = timeout
+                .per_read
+                .map(|silence_timeout| left().min(*silence_timeout));
+            let probe = self
+                .agent
+                .get(&self.url)
+                .config()
+                .timeout_global(silence_timeout);
             // Any status will do: it may be that of a proxy.
             is_alive = probe.build().call().is_ok();
             // A probe that the limit has cut short proves nothing.

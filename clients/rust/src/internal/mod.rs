@@ -4,11 +4,11 @@
 pub mod cause;
 pub mod connection;
 mod dial;
+mod endpoint_states;
 mod liveness;
 mod names;
 pub mod request;
 pub(crate) mod retry;
-mod roster;
 pub mod tls;
 pub mod token;
 

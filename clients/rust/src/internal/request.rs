@@ -231,18 +231,20 @@ impl Sender {
         request: http::Result<http::Request<impl ureq::AsSendBody>>,
         wait: Wait,
     ) -> Result<Response<Body>, ureq::Error> {
-        let patience = self.timeout.unwrap_or(SILENCE_TIMEOUT);
+        let silence_timeout = self.timeout.unwrap_or(SILENCE_TIMEOUT);
         let (silence, response) = match wait {
             Wait::Brief => (self.brief, self.brief),
             Wait::AtMost(limit) => (limit, limit),
-            Wait::Normal => (patience, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
-            Wait::LargeWrite | Wait::Long => (patience, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT)),
+            Wait::Normal => (silence_timeout, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
+            Wait::LargeWrite | Wait::Long => {
+                (silence_timeout, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT))
+            }
         };
         // One name must not use up a deadline. Its lookup goes on, and serves a later attempt.
         let resolve = if self.deadline.is_some() {
             silence
         } else {
-            patience
+            silence_timeout
         };
         let request = self.agent.configure_request(request?);
         let request = request

@@ -8,7 +8,7 @@ use super::cause::Cause;
 use crate::Error;
 
 #[derive(Default)]
-pub(super) struct Roster {
+pub(super) struct EndpointStates {
     /// The order in which the endpoints are asked; empty until the roll call.
     pub(super) order: Vec<String>,
     /// Those that were asked for their cluster, and have not fallen silent since.
@@ -19,7 +19,7 @@ pub(super) struct Roster {
     members: BTreeSet<String>,
 }
 
-impl Roster {
+impl EndpointStates {
     pub(super) fn prefer(&mut self, endpoint: &str) {
         self.order.retain(|other| other != endpoint);
         self.order.insert(0, endpoint.to_owned());
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn only_a_known_member_can_introduce_a_new_cluster_id() {
-        let mut roster = Roster::default();
+        let mut endpoint_states = EndpointStates::default();
         for (endpoint, id, is_accepted) in [
             ("a", "old", true),
             ("b", "old", true),
@@ -96,9 +96,9 @@ mod tests {
             ("a", "restored", true),
         ] {
             let status = Ok(serde_json::json!({ "cluster_id": id }));
-            roster.follow_restore(endpoint, &status);
+            endpoint_states.follow_restore(endpoint, &status);
             assert_eq!(
-                roster.note(endpoint, &status).is_ok(),
+                endpoint_states.note(endpoint, &status).is_ok(),
                 is_accepted,
                 "{endpoint} of {id}"
             );
