@@ -263,12 +263,12 @@ impl Case<'_> {
 fn until_disk_is_calm(dir: &Path) -> Result<f64> {
     const SLOW_SYNC: Duration = Duration::from_millis(40);
     const CALM: Duration = Duration::from_secs(5);
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
     sync_disks();
     drop_caches()?;
     let (probe, began) = (File::create(dir.join("probe"))?, Instant::now());
     let (mut calm_since, mut longest) = (began, Duration::ZERO);
-    while calm_since.elapsed() < CALM && began.elapsed() < PATIENCE {
+    while calm_since.elapsed() < CALM && began.elapsed() < TIMEOUT {
         let took = time_a_sync(&probe)?;
         longest = longest.max(took);
         if took > SLOW_SYNC {

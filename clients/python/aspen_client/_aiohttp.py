@@ -65,22 +65,22 @@ class Connection:
         await self._session.close()
 
     async def exchange(
-        self, request: Request, deadline: Deadline, patience: float, wait: float
+        self, request: Request, deadline: Deadline, attempt_timeout: float, wait: float
     ) -> RawResponse:
         try:
-            self._resolver.seconds = deadline.limit(patience)
+            self._resolver.seconds = deadline.limit(attempt_timeout)
             total = deadline.limit(math.inf)
         except TimeoutError as cause:
             raise self._endpoint.not_connected(cause) from cause
         is_large = len(request.body) > LARGE_BODY_BYTES
         if is_large:
             # aiohttp has no time limit for sending.
-            total = min(total, patience + 2 * wait)
+            total = min(total, attempt_timeout + 2 * wait)
         timeout = aiohttp.ClientTimeout(
             # If both run out together, the error must say that nothing was sent.
             total=total + 0.01,
             connect=self._resolver.seconds,
-            sock_read=patience + wait,
+            sock_read=attempt_timeout + wait,
             ceil_threshold=math.inf,
         )
         try:

@@ -156,13 +156,15 @@ class AsyncCluster(Cluster):
         endpoint: Endpoint,
         request: Request,
         deadline: Deadline,
-        patience: float,
+        attempt_timeout: float,
         wait: float,
     ) -> RawResponse:
         idle = (await self._state()).idle[endpoint]
         connection = idle.pop() if idle else Connection(endpoint)
         try:
-            response = await connection.exchange(request, deadline, patience, wait)
+            response = await connection.exchange(
+                request, deadline, attempt_timeout, wait
+            )
         except AspenError:
             await connection.close()
             # Behind a load balancer, these may lead to the same hung node.

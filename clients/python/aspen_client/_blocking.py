@@ -96,18 +96,21 @@ class BlockingCluster(Cluster):
         endpoint: Endpoint,
         request: Request,
         deadline: Deadline,
-        patience: float,
+        attempt_timeout: float,
         wait: float,
     ) -> RawResponse:
         idle = self._idle[endpoint]
         try:
-            seconds = deadline.limit(patience)
+            seconds = deadline.limit(attempt_timeout)
             connection = _take(idle) or await self._connect(endpoint, Deadline(seconds))
         except OSError as cause:
             raise endpoint.not_connected(cause) from cause
         try:
             response = _exchange(
-                connection, endpoint, request, lambda: deadline.limit(patience + wait)
+                connection,
+                endpoint,
+                request,
+                lambda: deadline.limit(attempt_timeout + wait),
             )
         except BaseException as cause:
             connection.close()

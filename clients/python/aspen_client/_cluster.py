@@ -23,7 +23,7 @@ from ._settings import Settings
 
 # Seconds for which a node may be silent before the next one is tried. This doubles
 # after a round with a timeout, because the whole cluster may be slow.
-PATIENCE = 2.0
+ATTEMPT_TIMEOUT = 2.0
 # Seconds between two rounds; an election takes a few of these.
 PAUSE = 0.25
 # A large write gets the time that it needs on a link of 2 Mbit/s. A retry would only
@@ -78,12 +78,12 @@ class Cluster(ABC):
         endpoint: Endpoint,
         request: Request,
         deadline: Deadline,
-        patience: float,
+        attempt_timeout: float,
         wait: float,
     ) -> RawResponse:
         """Sends a request once, or raises AspenError.
 
-        Connecting may take `patience`, and the node may be silent for `wait` more.
+        Connecting may take `attempt_timeout`. The node may be silent for `wait` more.
         """
 
     @abstractmethod
@@ -117,7 +117,7 @@ class Cluster(ABC):
         request: Request,
         *,
         deadline: Deadline | None = None,
-        patience: float = PATIENCE,
+        attempt_timeout: float = ATTEMPT_TIMEOUT,
         wait: float = 0,
         on_failure: OnFailure | None = None,
     ) -> Response:
@@ -129,7 +129,7 @@ class Cluster(ABC):
         # A hung node must leave time for the others. A single endpoint may be a load
         # balancer, which sends the next attempt to another node.
         seconds = min(self.timeout, deadline.left())
-        patience = min(patience, seconds / max(len(self.endpoints), 2))
+        attempt_timeout = min(attempt_timeout, seconds / max(len(self.endpoints), 2))
         wait += len(request.body) / SLOW_LINK_BYTES_PER_SECOND
         is_in_doubt = False
         failures: dict[Endpoint, AspenError] = {}
@@ -139,7 +139,7 @@ class Cluster(ABC):
                 number = self.endpoints.index(endpoint)
                 try:
                     response = await self._ask(
-                        endpoint, request, deadline, patience, wait
+                        endpoint, request, deadline, attempt_timeout, wait
                     )
                 except Conflict:
                     raise  # The cluster has decided, for the earlier attempts too.
@@ -163,7 +163,7 @@ class Cluster(ABC):
             if deadline.left() <= PAUSE or not _may_be_temporary(errors):
                 raise _combine(errors, is_in_doubt)
             if any(isinstance(error.__cause__, TimeoutError) for error in errors):
-                patience *= 2
+                attempt_timeout *= 2
             if on_failure:
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
@@ -173,7 +173,7 @@ class Cluster(ABC):
         endpoint: Endpoint,
         request: Request,
         deadline: Deadline,
-        patience: float,
+        attempt_timeout: float,
         wait: float,
     ) -> Response:
         """Sends the request with the token, and again if that has been rotated."""
@@ -184,7 +184,9 @@ class Cluster(ABC):
                 headers = request.headers | {"Authorization": f"Bearer {token}"}
                 signed = replace(request, headers=headers)
             try:
-                raw = await self.exchange(endpoint, signed, deadline, patience, wait)
+                raw = await self.exchange(
+                    endpoint, signed, deadline, attempt_timeout, wait
+                )
                 return _decode(endpoint.url, request, raw)
             except Denied:
                 if self._token is None:

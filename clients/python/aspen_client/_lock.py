@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from ._batch import Batch
 from ._blocking import run
 from ._clock import Deadline, now
-from ._cluster import PATIENCE, PAUSE, Cluster, Job, encode
+from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Job, encode
 from ._endpoint import Request
 from ._errors import AspenError, Conflict, HistoryGone, LockLost
 from ._listing import key_path
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 RENEW_AFTER = 0.2
 LOST_AFTER = 0.75
 # For one node, so that a hung node leaves time for the others.
-NODE_PATIENCE = 0.1
+ATTEMPT_SHARE = 0.1
 # Seconds after which a waiter reads the clock again: a wait does not count a suspend.
 CLOCK_CHECK = 1
 
@@ -136,7 +136,9 @@ class Lease:
         return True
 
     async def delete_key(self) -> bool:
-        seconds = min(self._cluster.timeout, max(self._seconds_until(1), PATIENCE))
+        seconds = min(
+            self._cluster.timeout, max(self._seconds_until(1), ATTEMPT_TIMEOUT)
+        )
         try:
             await self._commit(Batch().delete(self.key), Deadline(seconds))
         except Conflict:
@@ -179,8 +181,10 @@ class Lease:
         return encode("PUT", key_path(self.key), body)
 
     async def _write(self, put: Request, deadline: Deadline) -> int:
-        patience = min(PATIENCE, NODE_PATIENCE * self._ttl)
-        response = await self._cluster.send(put, deadline=deadline, patience=patience)
+        attempt_timeout = min(ATTEMPT_TIMEOUT, ATTEMPT_SHARE * self._ttl)
+        response = await self._cluster.send(
+            put, deadline=deadline, attempt_timeout=attempt_timeout
+        )
         return int(response.body["index"])
 
     async def _commit(self, batch: Batch, deadline: Deadline) -> int:
@@ -204,7 +208,7 @@ class Lease:
                 self._end_as_taken()
             except AspenError as error:
                 log.warning("cannot renew %r: %s", self.key, error)
-                await self._ended.wait(max(PAUSE, NODE_PATIENCE * self._ttl))
+                await self._ended.wait(max(PAUSE, ATTEMPT_SHARE * self._ttl))
             else:
                 with self._mutex:
                     if self.is_held():

@@ -50,7 +50,7 @@ class Cancellation(WithClient, IsolatedAsyncioTestCase):
             await task
         await other_tasks_end()
 
-    @mock.patch("aspen_client._lock.PATIENCE", LONG)
+    @mock.patch("aspen_client._lock.ATTEMPT_TIMEOUT", LONG)
     async def test_the_claim_of_a_cancelled_acquisition_cannot_land_later(self):
         arrived, go_on, done = self.hold_next("PUT")
         task = asyncio.create_task(self.client.lock("l", ttl=TTL))

@@ -153,7 +153,7 @@ class Keys(WithClient):
             self.connect([proxy.address, denying], timeout=LONG).put("k", "v")
         self.assertTrue(raised.exception.may_have_happened)
 
-    @mock.patch("aspen_client._cluster.PATIENCE", LONG)
+    @mock.patch("aspen_client._cluster.ATTEMPT_TIMEOUT", LONG)
     def test_a_hung_node_gets_only_its_share_of_the_time_limit(self):
         with socket.create_server(("127.0.0.1", 0)) as hung:
             others = [self.node.address] * (LONG - 1)
@@ -205,7 +205,10 @@ class Names(WithClient):
 
     def test_a_lookup_that_hangs_leaves_time_for_the_next_endpoint(self):
         endpoints = [f"{host}:{self.port}" for host in ("node.invalid", "127.0.0.1")]
-        with self.dns(self.hang), mock.patch("aspen_client._cluster.PATIENCE", 0.1):
+        with (
+            self.dns(self.hang),
+            mock.patch("aspen_client._cluster.ATTEMPT_TIMEOUT", 0.1),
+        ):
             self.assertEqual(self.connect(endpoints, timeout=LONG).count(), 3)
 
 

@@ -8,19 +8,19 @@ use crate::ctl::output;
 use crate::os::exit::Exit;
 
 /// How long a member waits for the others: an operator may be going from machine to machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10 * 60);
+pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// From then on, the operator is told why the command waits.
 pub(super) const NOTICE_DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Waits for the other members.
-pub(super) fn patiently<T>(attempt: impl FnMut() -> Result<T, CtlError>) -> Result<T, CtlError> {
+pub(super) fn for_members<T>(attempt: impl FnMut() -> Result<T, CtlError>) -> Result<T, CtlError> {
     let what = if output::is_report() {
         "the other members"
     } else {
         "the other members. Run the command there too, if you have not"
     };
-    wait_for(what, PATIENCE, attempt)
+    wait_for(what, MEMBERS_TIMEOUT, attempt)
 }
 
 /// Repeats `attempt` until it succeeds, or fails for a reason that will not pass.

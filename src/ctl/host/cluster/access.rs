@@ -19,7 +19,7 @@ use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
-use crate::ctl::host::wait::{patiently, wait_for};
+use crate::ctl::host::wait::{for_members, wait_for};
 use crate::format::wire::api::requests::{NewMember, Role};
 use crate::format::wire::api::responses::{Members, Status};
 
@@ -100,7 +100,7 @@ impl ClusterAccess {
 
     /// Waits until all members answer, and fails unless they hold the same data.
     pub(crate) fn compare_data(&self) -> Result<(), CtlError> {
-        let compared = patiently(|| {
+        let compared = for_members(|| {
             self.members_now()?;
             let client = self.client_with(self.token())?;
             let endpoints = Survey::of(&client)?.all_members(&client);
@@ -132,7 +132,7 @@ impl ClusterAccess {
 
     /// Adds a member, or stores its address. A member keeps its role; `role` is for a new one.
     pub(crate) fn add(&self, id: u64, peer: &str, role: Option<Role>) -> Result<(), CtlError> {
-        patiently(|| {
+        for_members(|| {
             let members = self.members_now()?;
             let known = members.members.iter().find(|member| member.id == id);
             if role.is_none() && known.is_some_and(|member| member.address == peer) {
@@ -170,7 +170,7 @@ impl ClusterAccess {
     /// Waits for a leader, also if `id` is no member any more.
     pub(crate) fn remove(&self, id: u64) -> Result<(), CtlError> {
         let target = format!("/admin/members/{id}");
-        patiently(|| {
+        for_members(|| {
             if self
                 .members_now()?
                 .members

@@ -16,7 +16,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::NODE_PROGRAM;
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::ctl::host::wait::PATIENCE;
+use crate::ctl::host::wait::MEMBERS_TIMEOUT;
 use crate::format::Kind;
 use crate::format::entry::{Entry, Payload, Request};
 use crate::fs::durable;
@@ -40,7 +40,7 @@ pub(super) struct RollbackFacts {
     pub(super) data: DataState,
     pub(super) is_service_up: bool,
     /// How long the other members may be silent.
-    pub(super) patience: Duration,
+    pub(super) silence_timeout: Duration,
 }
 
 /// What the data directory holds.
@@ -91,7 +91,7 @@ impl RollbackFacts {
             files_that_choose_redb: Vec::new(),
             data: DataState::InUseByLegacyNode,
             is_service_up: service.is_some_and(|node| node.unit.is_up()),
-            patience: PATIENCE,
+            silence_timeout: MEMBERS_TIMEOUT,
         }
     }
 

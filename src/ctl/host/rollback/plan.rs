@@ -180,7 +180,7 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
             Some(file) => plan.add(DataStep::ExchangeLegacyFiles {
                 record: Box::new(record.clone()),
                 file: Box::new(file),
-                patience: facts.patience,
+                silence_timeout: facts.silence_timeout,
             }),
             None if matches!(facts.data, DataState::Swapping) => {}
             None => plan.add(DataStep::ConvertForLegacy {

@@ -30,7 +30,7 @@ use crate::fs::names::DataDir;
 
 /// All members begin together, so one that is silent for longer than a stop takes has failed. The cluster
 /// is down meanwhile.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What `--via` has a member do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -257,7 +257,7 @@ pub(super) fn plan_of_part(
         return Ok(plan);
     }
     let mut facts = RollbackFacts::read(&record, host)?;
-    facts.patience = PATIENCE;
+    facts.silence_timeout = SILENCE_TIMEOUT;
     // Its own files would suit its legacy node, but the others may have gone on without it.
     if part == RollbackPart::Prepare
         && matches!(facts.data, DataState::FitsLegacyNode)

@@ -48,7 +48,7 @@ fn upgraded(record: &str) -> RollbackFacts {
         shadowing_paths: vec![LEGACY_PROGRAM.into()],
         is_program_overwritten: false,
         is_service_up: true,
-        patience: std::time::Duration::ZERO,
+        silence_timeout: std::time::Duration::ZERO,
         files_that_choose_redb: Vec::new(),
         data: to_convert(&[1, 2, 3][..record.listed_members()], 100),
         record,

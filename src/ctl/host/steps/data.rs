@@ -36,7 +36,7 @@ pub(in crate::ctl::host) enum DataStep {
         record: Box<UpgradeRecord>,
         file: Box<ClusterFile>,
         /// How long another member may be silent.
-        patience: Duration,
+        silence_timeout: Duration,
     },
     /// Sets the node's own files aside, and puts those for the legacy release in their place.
     Swap(DataDir),
@@ -123,8 +123,8 @@ impl DataStep {
             Self::ExchangeLegacyFiles {
                 record,
                 file,
-                patience,
-            } => exchange::run(record, file, *patience),
+                silence_timeout,
+            } => exchange::run(record, file, *silence_timeout),
             Self::Create(dir) => create(dir),
             Self::Swap(dir) => legacy_files::swap(dir),
             Self::DiscardLegacyFiles(dir) => legacy_files::discard(dir),

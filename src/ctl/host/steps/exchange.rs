@@ -39,7 +39,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_MESSAGE_BYTES: u64 = 1024;
 /// How long a member tries to report. The source is gone if it got the report of a run that was killed.
-const REPORT_PATIENCE: Duration = Duration::from_secs(60);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ enum Attempt {
 }
 
 struct Exchange<'a> {
-    patience: Duration,
+    silence_timeout: Duration,
     id: u64,
     dir: DataDir,
     file: &'a ClusterFile,
@@ -81,11 +81,11 @@ struct Exchange<'a> {
 }
 
 /// Ends when this member has the files, and no other member needs it. Fails once a member that it waits for
-/// has been silent for `patience`.
+/// has been silent for `silence_timeout`.
 pub(super) fn run(
     record: &UpgradeRecord,
     file: &ClusterFile,
-    patience: Duration,
+    silence_timeout: Duration,
 ) -> Result<(), CtlError> {
     let id = record.node_id;
     // The secret in the record may have been revoked.
@@ -96,7 +96,7 @@ pub(super) fn run(
     };
     let (tls, _) = PeerTls::load(id, &protection).map_err(CtlError::Certificate)?;
     let exchange = Exchange {
-        patience,
+        silence_timeout,
         id,
         dir: DataDir::new(&record.data_dir),
         file,
@@ -162,7 +162,7 @@ impl Exchange<'_> {
                         "no rollback answers for {}",
                         Vec::from_iter(names).join(", ")
                     );
-                    if heard_at.elapsed() > self.patience {
+                    if heard_at.elapsed() > self.silence_timeout {
                         return Err(CtlError::Transient(format!(
                             "{reason}. If a legacy node runs there already, finish with aspenctl rollback --via"
                         )));
@@ -237,7 +237,7 @@ impl Exchange<'_> {
         let report = ExchangeRequest::Report { has_files: self.id };
         let reaches_source = |id| self.request(id, report).is_ok_and(|(it, _)| it.is_source);
         let began = Instant::now();
-        while !self.others().into_iter().any(reaches_source) && began.elapsed() < REPORT_PATIENCE {
+        while !self.others().into_iter().any(reaches_source) && began.elapsed() < REPORT_TIMEOUT {
             sleep(PAUSE);
         }
     }

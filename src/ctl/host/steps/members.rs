@@ -9,7 +9,7 @@ use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::remote::RemoteHosts;
-use crate::ctl::host::wait::patiently;
+use crate::ctl::host::wait::for_members;
 use crate::format::wire::api::requests::Role;
 
 /// A request to the cluster, or to the machines of its members.
@@ -107,9 +107,9 @@ fn add_member(
             None => Ok(status),
         }
     };
-    patiently(own_status)?;
+    for_members(own_status)?;
     let added = access.add(settings.node.id, peer, role);
-    patiently(|| {
+    for_members(|| {
         // If this node has stopped or is fenced, that explains a failure better than `added` does.
         let status = own_status()?;
         if added.is_err() {

@@ -17,7 +17,7 @@ use crate::ctl::host::cluster::credentials::{
 use crate::ctl::host::environment;
 use crate::ctl::host::service::{self, PackagedService};
 use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::ctl::host::wait::{PATIENCE, wait_for};
+use crate::ctl::host::wait::{MEMBERS_TIMEOUT, wait_for};
 use crate::fs::durable::system_files;
 use crate::os::exit::Exit;
 
@@ -52,7 +52,7 @@ pub(super) fn reload(unit: &str) -> Result<(), CtlError> {
 /// The state of the unit is read only now: at a boot, the node starts while its certificate is renewed.
 pub(super) fn reload_certificate(service: &PackagedService) -> Result<(), CtlError> {
     let name = service.unit();
-    let unit = wait_for(&name, PATIENCE, || match UnitFacts::of(&name)? {
+    let unit = wait_for(&name, MEMBERS_TIMEOUT, || match UnitFacts::of(&name)? {
         unit if unit.sub_state.starts_with("start") => {
             Err(CtlError::Transient(format!("{name} is starting")))
         }
