@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use super::MigrationError;
 use super::convert::preflight::{self, PlannedWrites};
+use super::planner::raft_log::stored_log::StoredLog;
 use super::planner::standalone;
-use super::planner::stored_log::StoredLog;
 use crate::format::Kind;
 use crate::format::log_records::{IDENTITY, NodeIdentity};
 use crate::format::raft_metadata::{LogId, Membership};

@@ -123,12 +123,12 @@ fn libraries_are_used_only_by_their_modules() {
 fn the_migration_plan_does_no_input_or_output() {
     let pure = [
         "decide/plan",
-        "rules",
-        "steps",
-        "node_checks",
-        "log_consistency",
-        "members",
-        "torn_commits",
+        "rules/mod",
+        "rules/steps",
+        "rules/node_checks",
+        "raft_log/log_consistency",
+        "rules/members",
+        "rules/torn_commits",
     ];
     for name in pure {
         let text = std::fs::read_to_string(format!("src/migration/planner/{name}.rs")).unwrap();

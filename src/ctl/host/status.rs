@@ -20,7 +20,7 @@ use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::error::CtlError;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::prior_data::NIGHTLY_BACKUPS;
+use crate::migration::planner::facts::prior_data::NIGHTLY_BACKUPS;
 use crate::migration::summary::{DataSummary, stored_identity};
 use crate::os::exit::Exit;
 use crate::telemetry::Chain;

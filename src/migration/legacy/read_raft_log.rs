@@ -7,7 +7,7 @@ use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
-use crate::migration::planner::stored_log::{corrupt_record, decode_entry, read_records};
+use crate::migration::planner::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::statefile::reader::{EntryScan, Source, StopScan};
 use crate::statefile::writer::raft_log::{self, LogContents};

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use super::decide::plan::Decision;
-use super::host_evidence::HostEvidence;
+use super::facts::host_evidence::HostEvidence;
 use super::preflight_error::PreflightError;
+use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
-use super::stored_log::InvalidLogState;
 use crate::format::Kind;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;

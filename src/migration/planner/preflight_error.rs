@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
 use super::decide::plan::StartRefusal;
-use super::host_evidence::HostEvidence;
-use super::prior_data::PriorData;
-use super::stored_log::InvalidLogState;
+use super::facts::host_evidence::HostEvidence;
+use super::facts::prior_data::PriorData;
+use super::raft_log::stored_log::InvalidLogState;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
 use crate::format::raft_metadata::LogId;

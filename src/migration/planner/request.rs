@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::preflight_error::PreflightError;
-use super::stored_log::StoredLog;
+use super::raft_log::stored_log::StoredLog;
 use crate::config::LoadedConfig;
 use crate::config::settings::{Backend, MigrationMode};
 use crate::format::entry::Entry;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::contents::{ContentsReader, identity_in};
-use super::data_files::{DataFiles, log_of};
-use super::stored_log::{InvalidLogState, StoredLog};
-use super::torn_commits;
+use super::facts::contents::{ContentsReader, identity_in};
+use super::facts::data_files::{DataFiles, log_of};
+use super::raft_log::stored_log::{InvalidLogState, StoredLog};
+use super::rules::torn_commits;
 use crate::config::settings::Backend;
 use crate::fs::durable;
 use crate::fs::names::{DataDir, is_among};
@@ -18,7 +18,7 @@ use crate::statefile::reader::{CommitChoice, legacy_node_ids};
 pub(crate) struct SourceView {
     pub(crate) commit: CommitChoice,
     pub(crate) log_commit: CommitChoice,
-    /// See [`stale_ttls`](super::stale_ttls).
+    /// See [`stale_ttls`](super::raft_log::stale_ttls).
     pub(crate) stale_ttls: Vec<String>,
     /// What is wrong with the order of the log, and the log's path.
     pub(crate) invalid_state: Option<(InvalidLogState, PathBuf)>,

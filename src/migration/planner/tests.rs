@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::log_consistency::LogAndState;
-use super::members::{check_initial, check_owner};
 use super::messages::{self, ExplainedError};
 use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
+use super::raft_log::log_consistency::LogAndState;
 use super::request::ConfiguredNode;
+use super::rules::members::{check_initial, check_owner};
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::{LogId, Membership};

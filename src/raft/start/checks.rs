@@ -8,11 +8,11 @@ use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::log_consistency::LogAndState;
-use crate::migration::planner::members;
 use crate::migration::planner::messages;
 use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles, PreflightError};
+use crate::migration::planner::raft_log::log_consistency::LogAndState;
 use crate::migration::planner::request::ConfiguredNode;
+use crate::migration::planner::rules::members;
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::format::entry::Request;
 use crate::format::redb::header::Header;
-use crate::migration::planner::corrupt_records::require_usable;
+use crate::migration::planner::facts::corrupt_records::require_usable;
 use crate::statefile::reader::{FileRole, Source};
 use crate::statefile::writer;
 use crate::storage::StateMachine as _;

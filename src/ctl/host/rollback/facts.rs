@@ -22,7 +22,7 @@ use crate::format::entry::{Entry, Payload, Request};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::legacy::limits::{DataShape, limits};
-use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::migration::summary::DataSummary;
 use crate::storage::log;
 

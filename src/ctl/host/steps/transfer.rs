@@ -14,7 +14,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::migration::summary::DataSummary;
 use crate::statefile::reader::{FileRole, Source};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use crate::format::advice::MissingData;
-use crate::migration::planner::contents::identity_in;
-use crate::migration::planner::prior_data::StateFile;
-use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::planner::facts::contents::identity_in;
+use crate::migration::planner::facts::prior_data::StateFile;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 
 /// Whether `file` is known to be of another cluster than `log`.
 pub(super) fn is_foreign(file: &StateFile, log: &StoredLog) -> bool {

@@ -11,8 +11,8 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
-use crate::migration::planner::host_evidence::{HostEvidence, NightlyBackup};
-use crate::migration::planner::prior_data::{PriorData, StateFile, is_legacy_node};
+use crate::migration::planner::facts::host_evidence::{HostEvidence, NightlyBackup};
+use crate::migration::planner::facts::prior_data::{PriorData, StateFile, is_legacy_node};
 use crate::migration::planner::request::ConfiguredNode;
 
 /// A legacy node's directory has only one of its two files.

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 
 use super::decide::plan::StartRefusal;
 use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
+use super::raft_log::stored_log::StoredLog;
 use super::request::ConfiguredNode;
-use super::stored_log::StoredLog;
 use crate::format::advice::Members;
 use crate::format::redb::header::Header;
 use crate::fs::durable;

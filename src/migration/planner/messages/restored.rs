@@ -8,8 +8,8 @@ use serde::Deserialize;
 use crate::format::advice::MissingData;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::migration::planner::prior_data::StateFile;
-use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::planner::facts::prior_data::StateFile;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 
 /// Key of the record in the metadata of the Raft log. `raft` writes it, and this module may not import that.
 const RECOVERY: &str = "recovery";

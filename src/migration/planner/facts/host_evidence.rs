@@ -36,33 +36,33 @@ const MAX_TEXT_BYTES: u64 = 1 << 20;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostEvidence {
     /// The drop-in of an upgrade.
-    pub(super) upgrade: Option<PathBuf>,
+    pub(crate) upgrade: Option<PathBuf>,
     /// The unit of that upgrade, if it was made with `--keep-unit`.
-    pub(super) kept_unit: Option<String>,
+    pub(crate) kept_unit: Option<String>,
     /// The configuration file, if it records a migration.
-    pub(super) migration: Option<PathBuf>,
+    pub(crate) migration: Option<PathBuf>,
     /// The newest one first.
-    pub(super) backups: Vec<NightlyBackup>,
+    pub(crate) backups: Vec<NightlyBackup>,
     /// The data directory that the evidence names, if the node now has another one.
-    pub(super) former_dir: Option<PathBuf>,
-    pub(super) former_dir_has_data: bool,
+    pub(crate) former_dir: Option<PathBuf>,
+    pub(crate) former_dir_has_data: bool,
     /// The packaged service that runs on the examined directory. Advice may name no other unit.
-    pub(super) packaged_unit: Option<String>,
+    pub(crate) packaged_unit: Option<String>,
     /// The service that the evidence is about, if a start outside that service has fallen back to the
     /// default directory. The service's own directory was then not examined.
-    pub(super) unexamined_service: Option<String>,
+    pub(crate) unexamined_service: Option<String>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct NightlyBackup {
-    pub(super) path: PathBuf,
+pub(crate) struct NightlyBackup {
+    pub(crate) path: PathBuf,
     /// Its record, if the node's user cannot get at the file itself.
     unreadable: Option<BackupOrigin>,
 }
 
 impl NightlyBackup {
     /// `None` if the file is corrupt or compressed.
-    pub(super) fn state_file(&self) -> Option<StateFile> {
+    pub(crate) fn state_file(&self) -> Option<StateFile> {
         let Some(origin) = &self.unreadable else {
             return state_file(self.path.clone(), 0);
         };
@@ -81,13 +81,13 @@ impl NightlyBackup {
 impl HostEvidence {
     /// For a start by this process. A wrapper script may be its parent, so an enclosing service counts if
     /// that is known to be a node's.
-    pub(super) fn read(config: &LoadedConfig) -> Self {
+    pub(crate) fn read(config: &LoadedConfig) -> Self {
         let enclosing = own_unit::enclosing_service().filter(|unit| is_unit_of_aspen(unit));
         Self::in_unit(config, enclosing.or(own_unit::own_service()))
     }
 
     /// For a start with `config` in `unit`, or in a shell.
-    pub(super) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
+    pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
         let mut evidence = Self {
             packaged_unit: unit.filter(|unit| is_packaged(unit)).map(str::to_owned),
@@ -147,7 +147,7 @@ impl HostEvidence {
         evidence
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.upgrade.is_none() && self.migration.is_none() && self.backups.is_empty()
     }
 }

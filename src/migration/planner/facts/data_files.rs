@@ -3,37 +3,37 @@
 
 use std::path::{Path, PathBuf};
 
-use super::decide::inspect::{self, Inventory, Places};
-use super::decide::plan::{Decision, StartRefusal, decide};
-use super::preflight_error::PreflightError;
-use super::stored_log::StoredLog;
 use crate::config::settings::Backend;
 use crate::format::Kind;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
+use crate::migration::planner::decide::inspect::{self, Inventory, Places};
+use crate::migration::planner::decide::plan::{Decision, StartRefusal, decide};
+use crate::migration::planner::preflight_error::PreflightError;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::statefile::reader::{FileRole, Source, identify};
 
 /// The files of a start, under the names that they have now.
 #[derive(Debug)]
-pub(super) struct DataFiles {
+pub(crate) struct DataFiles {
     /// The row of the decision table, which says which state machine is read. Never a refusal.
-    pub(super) decision: Decision,
+    pub(crate) decision: Decision,
     /// Its `log` is the one that is used.
-    pub(super) inventory: Inventory,
+    pub(crate) inventory: Inventory,
     /// The state machine that holds the data; `None` if the node begins with an empty one.
-    pub(super) state: Option<PathBuf>,
+    pub(crate) state: Option<PathBuf>,
     /// The Raft log, which may not exist.
-    pub(super) log: PathBuf,
+    pub(crate) log: PathBuf,
     /// The files of another log that has the usual name, each with a free name.
-    pub(super) outdated_log: Vec<(PathBuf, PathBuf)>,
+    pub(crate) outdated_log: Vec<(PathBuf, PathBuf)>,
     /// Whether a killed run has left a source half retired.
-    pub(super) has_retired_source: bool,
+    pub(crate) has_retired_source: bool,
 }
 
 impl DataFiles {
     /// Fails if a file cannot be inspected, or a person has to choose between files.
-    pub(super) fn find(dir: &DataDir, backend: Backend) -> Result<Self, PreflightError> {
+    pub(crate) fn find(dir: &DataDir, backend: Backend) -> Result<Self, PreflightError> {
         let retired = durable::metadata(&names::retired(&dir.redb()));
         let has_retired_source = backend != Backend::Memory && retired.is_ok_and(|it| it.is_file());
         let (places, mut inventory) = find_state_machines(dir, backend, has_retired_source)?;
@@ -72,7 +72,7 @@ impl DataFiles {
     }
 
     /// Whether the redb state machine is copied.
-    pub(super) fn converts(&self) -> bool {
+    pub(crate) fn converts(&self) -> bool {
         matches!(self.decision, Decision::Migrate | Decision::UpgradeRedb)
     }
 
@@ -82,7 +82,7 @@ impl DataFiles {
     }
 
     /// The SQLite state machine, if that holds the data.
-    pub(super) fn database(&self) -> Option<&Path> {
+    pub(crate) fn database(&self) -> Option<&Path> {
         let is_sqlite = matches!(
             self.decision,
             Decision::OpenSqlite | Decision::FinishRetiring
@@ -90,7 +90,7 @@ impl DataFiles {
         self.state.as_deref().filter(|_| is_sqlite)
     }
 
-    pub(super) fn has_legacy_log(&self) -> bool {
+    pub(crate) fn has_legacy_log(&self) -> bool {
         self.inventory.log.as_ref().is_some_and(|it| it.is_legacy())
     }
 }
@@ -133,7 +133,7 @@ fn is_sqlite(path: &Path) -> bool {
 }
 
 /// The Raft log that belongs to the state machine `state`; the usual name if there is none.
-pub(super) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
+pub(crate) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
     let usual = dir.raft_log();
     let other = dir.legacy_sqlite_log();
     if !durable::exists(&other) {

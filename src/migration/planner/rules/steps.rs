@@ -1,14 +1,14 @@
 //! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
 
-use super::contents::FileContents;
-use super::data_files::DataFiles;
-use super::decide::plan::Decision;
-use super::facts::DirectoryFacts;
-use super::plan::{LogToTakeOver, OwnRedbFile, RedbToConvert, StartStep};
-use super::request::StartRequest;
 use crate::config::settings::MigrationMode;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
+use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::facts::DirectoryFacts;
+use crate::migration::planner::facts::contents::FileContents;
+use crate::migration::planner::facts::data_files::DataFiles;
+use crate::migration::planner::plan::{LogToTakeOver, OwnRedbFile, RedbToConvert, StartStep};
+use crate::migration::planner::request::StartRequest;
 use crate::statefile::reader::{CommitChoice, FileRole};
 
 /// `contents` is `None` if the files cannot be read.
@@ -47,7 +47,7 @@ pub(super) fn list(
 }
 
 /// The steps of a live migration that has failed. It may have published its copy.
-pub(super) fn of_retry(
+pub(crate) fn of_retry(
     dir: &DataDir,
     mut files: DataFiles,
     commit: CommitChoice,

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::preflight_error::{NodeFiles, PreflightError};
-use super::request::ConfiguredNode;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
+use crate::migration::planner::preflight_error::{NodeFiles, PreflightError};
+use crate::migration::planner::request::ConfiguredNode;
 
 /// Checks the initial members of the cluster that `node` is to form. Without any, it forms one alone.
 pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), PreflightError> {

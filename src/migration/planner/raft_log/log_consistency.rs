@@ -2,11 +2,11 @@
 //!
 //! Consensus asks the same once it has opened both, since a program that embeds a node makes no plan.
 
-use super::preflight_error::LogMismatch;
 use super::stored_log::after;
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::LogId;
+use crate::migration::planner::preflight_error::LogMismatch;
 
 /// What is compared.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ impl LogAndState {
     }
 
     /// Every applied entry must be in the log or purged from it, and no other entry may be purged.
-    pub(super) fn position_mismatch(&self) -> Option<LogMismatch> {
+    pub(crate) fn position_mismatch(&self) -> Option<LogMismatch> {
         if let Some(applied) = self.applied {
             // The log may end before the state machine in one case: the node installed a snapshot,
             // and crashed before it purged the log up to that snapshot.
@@ -79,7 +79,7 @@ impl LogAndState {
 
     /// The clusters may differ while either id is unknown, and while the state machine has yet to
     /// apply the entry that renames its cluster (see [`NodeIdentity::since`]).
-    pub(super) fn cluster_mismatch(&self) -> Option<LogMismatch> {
+    pub(crate) fn cluster_mismatch(&self) -> Option<LogMismatch> {
         let identity = self.identity.as_ref().filter(|it| !it.provisional)?;
         let found = self.cluster.as_ref()?;
         let applied_index = self.applied.map(|last| last.index);

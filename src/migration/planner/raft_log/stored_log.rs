@@ -82,7 +82,7 @@ impl StoredLog {
     /// Verifies all pages of a short log that Aspen has closed. Raft reads scattered entries at its
     /// start, so corruption would otherwise end one start and not another. Any other log is verified when
     /// it is taken over or recovered.
-    pub(super) fn verify_if_short(&mut self) -> Result<(), SourceError> {
+    pub(crate) fn verify_if_short(&mut self) -> Result<(), SourceError> {
         let file = self.source.identity();
         if file.is_legacy() || !file.closed_cleanly || file.length > SHORT_LOG_BYTES {
             return Ok(());
@@ -121,7 +121,7 @@ impl StoredLog {
     }
 
     /// Whether a state machine that has applied up to `applied` can go on with this log.
-    pub(super) fn continues(&self, applied: Option<LogId>) -> bool {
+    pub(crate) fn continues(&self, applied: Option<LogId>) -> bool {
         let has = |id: LogId| matches!(self.entry(id.index), Ok(Some(it)) if it.log_id == id);
         self.purged == applied || applied.is_some_and(has)
     }

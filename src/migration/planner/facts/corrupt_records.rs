@@ -7,14 +7,14 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use super::log_consistency::LogAndState;
-use super::stored_log::StoredLog;
 use crate::format::Kind;
 use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
 use crate::format::log_records::COMMITTED_MEMBERSHIP;
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::redb::header::Header;
 use crate::format::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
+use crate::migration::planner::raft_log::log_consistency::LogAndState;
+use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
 
 /// Fails if `state` can be read, but no node could run on it. This needs no checksum.

@@ -40,23 +40,23 @@ pub(crate) struct PriorData {
 }
 
 /// A file that holds a state machine with data.
-pub(super) struct StateFile {
-    pub(super) path: PathBuf,
-    pub(super) kind: Kind,
+pub(crate) struct StateFile {
+    pub(crate) path: PathBuf,
+    pub(crate) kind: Kind,
     /// The index of its last applied entry.
-    pub(super) applied: Option<u64>,
-    pub(super) cluster: Option<String>,
-    pub(super) has_other_members: bool,
+    pub(crate) applied: Option<u64>,
+    pub(crate) cluster: Option<String>,
+    pub(crate) has_other_members: bool,
     /// Whether it is a backup of a running node, which only a restore accepts.
-    pub(super) is_backup: bool,
+    pub(crate) is_backup: bool,
     /// Its place in the search: the lower, the more likely it is this node's.
-    pub(super) rank: usize,
+    pub(crate) rank: usize,
 }
 
 impl PriorData {
     /// Searches `dir`, two levels below it, the directory above it, and `also_meant`. `dir` must be
     /// absolute.
-    pub(super) fn around(dir: &DataDir, node_id: u64, also_meant: &[PathBuf]) -> Self {
+    pub(crate) fn around(dir: &DataDir, node_id: u64, also_meant: &[PathBuf]) -> Self {
         let own = dir.path();
         let mut files = entries(own);
         let in_use = [dir.sqlite(), dir.redb(), dir.raft_log()];
@@ -98,7 +98,7 @@ impl PriorData {
     /// Directories with data beside `dir` whose names begin with the same word, such as `node-1`
     /// beside `node-2`, or `aspen.old` beside `aspen`. They are no reason to refuse a start: most
     /// belong to other nodes, or were set aside on purpose.
-    pub(super) fn sibling_dirs(dir: &Path) -> Vec<PathBuf> {
+    pub(crate) fn sibling_dirs(dir: &Path) -> Vec<PathBuf> {
         let word = |path: &Path| -> String {
             let name = lowercase_name(path);
             name.chars().take_while(|c| c.is_alphabetic()).collect()
@@ -112,16 +112,16 @@ impl PriorData {
     }
 
     /// Whether a legacy node has run in one of the other directories.
-    pub(super) fn has_legacy_node(&self) -> bool {
+    pub(crate) fn has_legacy_node(&self) -> bool {
         self.dirs.iter().any(|dir| is_legacy_node(dir))
     }
 
-    pub(super) fn paths(&self) -> Vec<PathBuf> {
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
         [&self.dirs[..], &self.files].concat()
     }
 
     /// The state machines among the signs, the one with the most entries first. This opens each.
-    pub(super) fn state_files(&self) -> Vec<StateFile> {
+    pub(crate) fn state_files(&self) -> Vec<StateFile> {
         let is_intact = |dir: &&PathBuf| !lowercase_name(dir).starts_with(SET_ASIDE_CORRUPT);
         let dirs = self.dirs.iter().filter(is_intact).map(DataDir::new);
         let paths = dirs.flat_map(|dir| [dir.sqlite(), dir.redb()]);
@@ -135,7 +135,7 @@ impl PriorData {
 }
 
 /// The nightly backups of all nodes on this machine. This opens each.
-pub(super) fn nightly_backups() -> impl Iterator<Item = StateFile> {
+pub(crate) fn nightly_backups() -> impl Iterator<Item = StateFile> {
     let top = entries(Path::new(NIGHTLY_BACKUPS));
     let below = Vec::from_iter(top.iter().flat_map(|dir| entries(dir)));
     let complete = top
@@ -147,7 +147,7 @@ pub(super) fn nightly_backups() -> impl Iterator<Item = StateFile> {
 
 impl StateFile {
     /// For a message about going back to this file.
-    pub(super) fn with_loss(&self) -> String {
+    pub(crate) fn with_loss(&self) -> String {
         let applied = self.applied.map(|index| format!(" (entry {index})"));
         let name = self.path.file_name().unwrap_or_default();
         format!(
@@ -159,7 +159,7 @@ impl StateFile {
 }
 
 /// Whether a legacy node has run in `dir`.
-pub(super) fn is_legacy_node(dir: &Path) -> bool {
+pub(crate) fn is_legacy_node(dir: &Path) -> bool {
     durable::exists(&DataDir::new(dir).legacy_metadata())
 }
 
@@ -190,7 +190,7 @@ fn is_shared(dir: &Path) -> bool {
     durable::metadata(dir).is_ok_and(|metadata| metadata.mode() & STICKY != 0)
 }
 
-pub(super) fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
+pub(crate) fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
     // Merely opening a device can have side effects.
     durable::require_file(&path).ok()?;
     let source = Source::open(&path, Arc::default()).ok()?;

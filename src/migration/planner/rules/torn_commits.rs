@@ -4,11 +4,11 @@
 //! node's other file can tell whether anything has relied on it. `docs/internals/migration.md` has the
 //! argument for each file and backend.
 
-use super::contents::FileContents;
+use crate::migration::planner::facts::contents::FileContents;
 
 /// Whether the node has every confirmed write if it goes on with `contents`, of which one file or both
 /// were read at the commit before the last.
-pub(super) fn lose_nothing(has_state: bool, contents: &FileContents) -> bool {
+pub(crate) fn lose_nothing(has_state: bool, contents: &FileContents) -> bool {
     let Some(log) = contents.log.as_ref().filter(|_| has_state) else {
         return false;
     };

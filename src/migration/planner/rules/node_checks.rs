@@ -17,17 +17,17 @@
 //! With the latter, an empty member only waits for a leader: a majority of members whose disks are not
 //! mounted would otherwise found an empty cluster.
 
-use super::contents::FileContents;
-use super::data_files::DataFiles;
-use super::decide::plan::Decision;
-use super::facts::{DirectoryFacts, MissingStateFacts};
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
-use super::plan::{InitialState, StartPlan, StartWarning};
-use super::preflight_error::{NodeFiles, PreflightError};
-use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::config::LoadedConfig;
 use crate::config::settings::Backend;
+use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::facts::contents::FileContents;
+use crate::migration::planner::facts::data_files::DataFiles;
+use crate::migration::planner::facts::{DirectoryFacts, MissingStateFacts};
+use crate::migration::planner::plan::{InitialState, StartPlan, StartWarning};
+use crate::migration::planner::preflight_error::{NodeFiles, PreflightError};
+use crate::migration::planner::request::{ConfiguredNode, PlanCaller, StartRequest};
 
 /// The id with which a single node usually runs.
 const FIRST_ID: u64 = 1;

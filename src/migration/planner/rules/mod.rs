@@ -1,15 +1,24 @@
 //! The plan of a start: a pure function from the facts to steps and preflight errors.
+//!
+//! - `steps` lists the steps.
+//! - `torn_commits` decides whether the commit before a torn one may be used.
+//! - `node_checks` compares the settings with the data, with the help of `members` and `peer_addresses`.
+
+pub(crate) mod members;
+mod node_checks;
+mod peer_addresses;
+pub(super) mod steps;
+pub(super) mod torn_commits;
 
 use std::path::Path;
 
-use super::contents::FileContents;
-use super::data_files::DataFiles;
+use self::node_checks::NodeChecks;
+use super::facts::contents::FileContents;
+use super::facts::data_files::DataFiles;
 use super::facts::{DataFacts, DirectoryFacts, StartFacts};
-use super::node_checks::NodeChecks;
 use super::plan::{StartPlan, StartWarning, Unchecked};
 use super::preflight_error::PreflightError;
 use super::request::{ConfiguredNode, PlanCaller, StartRequest};
-use super::{steps, torn_commits};
 use crate::statefile::reader::CommitChoice;
 
 /// Decides what the start `request` does about `facts`.

@@ -6,50 +6,49 @@ use std::path::Path;
 
 use super::corrupt_records;
 use super::data_files::DataFiles;
-use super::last_writes;
-use super::log_consistency::LogAndState;
-use super::preflight_error::PreflightError;
-use super::request::{PlanCaller, ReadWal, StartRequest};
-use super::stale_ttls;
-use super::stored_log::{InvalidLogState, StoredLog};
 use crate::format::Kind;
 use crate::format::entry::Entry;
 use crate::format::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING, NodeIdentity};
 use crate::format::raft_metadata::{self, LogId, Membership};
 use crate::migration::error::step::RaftLogError;
+use crate::migration::planner::preflight_error::PreflightError;
+use crate::migration::planner::raft_log::log_consistency::LogAndState;
+use crate::migration::planner::raft_log::stored_log::{InvalidLogState, StoredLog};
+use crate::migration::planner::raft_log::{last_writes, stale_ttls};
+use crate::migration::planner::request::{PlanCaller, ReadWal, StartRequest};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceError};
 
 /// What the two files hold, at the commits that redb would recover.
 #[derive(Default)]
-pub(super) struct FileContents {
+pub(crate) struct FileContents {
     /// Without the ttls; empty if there is no state machine.
-    pub(super) state: Metadata,
-    pub(super) state_commit: CommitChoice,
+    pub(crate) state: Metadata,
+    pub(crate) state_commit: CommitChoice,
     /// How many keys a state machine in redb has. SQLite would have to count them.
-    pub(super) keys_in_redb: u64,
+    pub(crate) keys_in_redb: u64,
     /// Whether the rows were read to explain a key that differs from the log, and are corrupt.
-    pub(super) has_corrupt_rows: bool,
+    pub(crate) has_corrupt_rows: bool,
     /// See [`stale_ttls`].
-    pub(super) stale_ttls: Vec<String>,
-    pub(super) log: Option<LogFacts>,
+    pub(crate) stale_ttls: Vec<String>,
+    pub(crate) log: Option<LogFacts>,
 }
 
 /// What a Raft log holds.
-pub(super) struct LogFacts {
-    pub(super) commit: CommitChoice,
+pub(crate) struct LogFacts {
+    pub(crate) commit: CommitChoice,
     /// Whether it has a vote, an entry or a purged position.
-    pub(super) has_history: bool,
+    pub(crate) has_history: bool,
     /// Whether it is in Aspen's format and out of order, as release 0.3.0 may have left it.
-    pub(super) needs_order: bool,
-    pub(super) invalid_state: Option<InvalidLogState>,
+    pub(crate) needs_order: bool,
+    pub(crate) invalid_state: Option<InvalidLogState>,
     /// The members, as long as no release of Aspen has recorded its identity in the log.
-    pub(super) unadopted: Option<Membership>,
-    pub(super) with_state: LogAndState,
+    pub(crate) unadopted: Option<Membership>,
+    pub(crate) with_state: LogAndState,
 }
 
 impl FileContents {
-    pub(super) fn read(
+    pub(crate) fn read(
         files: &DataFiles,
         request: &StartRequest<'_>,
     ) -> Result<Self, PreflightError> {
@@ -71,36 +70,36 @@ impl FileContents {
         Ok(contents)
     }
 
-    pub(super) fn log_commit(&self) -> CommitChoice {
+    pub(crate) fn log_commit(&self) -> CommitChoice {
         self.log.as_ref().map(|log| log.commit).unwrap_or_default()
     }
 
-    pub(super) fn identity(&self) -> Option<&NodeIdentity> {
+    pub(crate) fn identity(&self) -> Option<&NodeIdentity> {
         self.log.as_ref()?.with_state.identity.as_ref()
     }
 
     /// Whether the node would form a cluster, or wait to be added to one.
-    pub(super) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.identity().is_none()
             && self.state.last_applied.is_none()
             && !self.log.as_ref().is_some_and(|log| log.has_history)
     }
 
     /// The members, as long as no release of Aspen has recorded its identity in the data.
-    pub(super) fn unadopted(&self) -> Option<Membership> {
+    pub(crate) fn unadopted(&self) -> Option<Membership> {
         match &self.log {
             Some(log) => log.unadopted.clone(),
             None => Some(self.applied_members()),
         }
     }
 
-    pub(super) fn applied_members(&self) -> Membership {
+    pub(crate) fn applied_members(&self) -> Membership {
         self.state.membership.clone().unwrap_or_default().membership
     }
 }
 
 /// The two files, open and not locked.
-pub(super) struct ContentsReader {
+pub(crate) struct ContentsReader {
     state: Option<Source>,
     log: Option<StoredLog>,
     /// The entries after those of `log`, once they are read.
@@ -108,7 +107,7 @@ pub(super) struct ContentsReader {
 }
 
 impl ContentsReader {
-    pub(super) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, PreflightError> {
+    pub(crate) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, PreflightError> {
         let peek = |path| Source::peek(path, FileRole::StateMachine);
         Ok(Self {
             log: log.map(StoredLog::peek).transpose()?,
@@ -118,7 +117,7 @@ impl ContentsReader {
     }
 
     /// Without `read_wal`, the log seems to end where its write-ahead log begins.
-    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, PreflightError> {
+    pub(crate) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, PreflightError> {
         let mut contents = FileContents::default();
         let mut is_state_empty = true;
         if let Some(state) = &self.state {
@@ -269,7 +268,7 @@ fn is_corrupt(state: &mut Source) -> Result<bool, SourceError> {
 }
 
 /// The identity that Aspen has recorded in `log`.
-pub(super) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, PreflightError> {
+pub(crate) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, PreflightError> {
     let Some(bytes) = log.records.get(IDENTITY) else {
         return Ok(None);
     };

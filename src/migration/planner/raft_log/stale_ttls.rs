@@ -14,7 +14,7 @@ use crate::migration::MigrationError;
 use crate::statefile::reader::{Metadata, Source};
 
 /// The keys of `state` with a ttl that the legacy program, whose `log` this is, may have written since.
-pub(super) fn find(
+pub(crate) fn find(
     state: &Source,
     metadata: &Metadata,
     log: &StoredLog,

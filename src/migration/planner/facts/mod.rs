@@ -1,4 +1,14 @@
 //! All that the plan of a start needs to know of the disk.
+//!
+//! - `data_files` finds the files.
+//! - `contents` reads a few records of each, and `corrupt_records` checks those.
+//! - `prior_data` and `host_evidence` look for earlier data if there are no files.
+
+pub(super) mod contents;
+pub(crate) mod corrupt_records;
+pub(super) mod data_files;
+pub(crate) mod host_evidence;
+pub(crate) mod prior_data;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -6,12 +16,12 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 
-use super::contents::FileContents;
-use super::data_files::DataFiles;
+use self::contents::FileContents;
+use self::data_files::DataFiles;
+use self::host_evidence::HostEvidence;
+use self::prior_data::{PriorData, is_legacy_node};
 use super::decide::plan::Decision;
-use super::host_evidence::HostEvidence;
 use super::preflight_error::PreflightError;
-use super::prior_data::{PriorData, is_legacy_node};
 use super::request::{PlanCaller, StartRequest};
 use crate::config::LoadedConfig;
 use crate::config::legacy::NamedFile;
