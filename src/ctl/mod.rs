@@ -426,11 +426,11 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             .timeout
             .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
-    let client = || Client::new(&connection, host::environment::of_local_node);
+    let client = || Client::new(&connection, host::service::environment::of_local_node);
     require_no_connection_for_local_work(arguments)?;
     let is_well = match &arguments.command {
         CtlCommand::Status => host::status::run(&connection, json),
-        CtlCommand::Health => health::health(&host::environment::of_local_node(), json),
+        CtlCommand::Health => health::health(&host::service::environment::of_local_node(), json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
         CtlCommand::Put(options) => keys::put(&client()?, options, json),
         CtlCommand::Watch(options) => watch::watch(&client()?, options, json),
@@ -468,7 +468,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) if options.replace => match &options.data_dir {
-            Some(dir) => host::restore_in_place::run(options, dir, json),
+            Some(dir) => host::restore::in_place::run(options, dir, json),
             None => host::restore::run(options, json),
         },
         CtlCommand::Restore(options) => restore::restore(options, json),

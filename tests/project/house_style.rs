@@ -150,7 +150,7 @@ fn the_plans_of_aspenctl_do_no_input_or_output() {
     for name in plans
         .iter()
         .map(String::as_str)
-        .chain(["join/decision", "figures"])
+        .chain(["join/decision", "plan/figures"])
     {
         let text = std::fs::read_to_string(format!("src/ctl/host/{name}.rs")).unwrap();
         for part in [

@@ -1,8 +1,8 @@
 //! The parsers of these commands, for the targets in `fuzz`. Each function panics if its parser is wrong.
 
-use super::backend_choice::text_with_sqlite;
 use super::cluster::http_of;
 use super::facts::wrapper;
+use super::service::backend_choice::text_with_sqlite;
 use super::systemd::unit_file::UnitSettings;
 use super::upgrade::directives;
 use crate::config::cluster_file::ClusterFile;

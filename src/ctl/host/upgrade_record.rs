@@ -14,10 +14,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::drop_ins;
 use super::facts::files::FileListing;
 use super::refusal::Refusal;
-use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService};
+use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
 use super::systemd::unit_file::Directive;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;

@@ -8,13 +8,13 @@ use super::wrapper::{self, WrappedNode};
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
-use crate::ctl::host::backend_choice::chooses_redb;
+use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{PackagedService, is_packaged_unit};
+use crate::ctl::host::service::backend_choice::chooses_redb;
+use crate::ctl::host::service::{PackagedService, drop_ins, is_packaged_unit};
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{self, UnitFacts, trial};
 use crate::ctl::host::upgrade_record::{UnreadableRecord, UpgradeRecord};
-use crate::ctl::host::{drop_ins, read_text};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 

@@ -7,10 +7,10 @@ use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{self, Credential};
 use crate::ctl::host::cluster::{http_of, listen_address};
-use crate::ctl::host::member_setup::{MemberSetup, initial_member, require_no_override};
-use crate::ctl::host::own_service::OwnService;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::PACKAGED_CONFIG;
+use crate::ctl::host::setup::member_setup::{MemberSetup, initial_member, require_no_override};
+use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::FileStep;
 use crate::fs::durable;
 

@@ -28,12 +28,11 @@ use super::cluster::{file, host_of, is_local, port_of};
 use super::facts::nodes::HostFacts;
 use super::facts::start::Space;
 use super::lock::take_host;
-use super::own_service::OwnService;
-use super::plan::FactSheet;
+use super::plan::{FactSheet, summary};
 use super::refusal::Refusal;
 use super::service::{self, PackagedService};
+use super::setup::own_service::OwnService;
 use super::steps::{Step, UnitStep};
-use super::summary;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::commands::restore::join_command;
@@ -131,7 +130,8 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     {
         Space::read(own.data_dir().path(), MIN_FLOOR_BYTES).require()?;
     }
-    super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&own, &decision))
+    super::setup::nightly_backups::add_to(plan)
+        .carry_out(consent, json, || summary(&own, &decision))
 }
 
 fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, Refusal> {

@@ -12,9 +12,8 @@ use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::history::Subject;
-use crate::ctl::host::figures;
-use crate::ctl::host::own_service::OwnService;
-use crate::ctl::host::plan::{FactSheet, Plan};
+use crate::ctl::host::plan::{FactSheet, Plan, figures};
+use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{
     ClusterStep, DataStep, ExpectedCredentials, ExpectedNode, FileStep, UnitStep,
 };

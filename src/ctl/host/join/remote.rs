@@ -12,8 +12,8 @@ use crate::ctl::host::cluster::is_local;
 use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::cluster::survey::ClusterSurvey;
 use crate::ctl::host::plan::Plan;
+use crate::ctl::host::plan::reports::{self, members_with, plan_of, remote_step};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::reports::{self, members_with, plan_of, remote_step};
 use crate::ctl::host::steps::ClusterStep;
 
 pub(super) fn run_on_all(
@@ -172,8 +172,8 @@ fn without_needless_founders(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
-    use crate::ctl::host::step_names::{names, undone};
 
     type Change = fn(&mut MemberFacts);
 

@@ -12,9 +12,9 @@ use crate::config::settings::Secret;
 use crate::ctl::host::cluster::history::{self, MemberHistory, Subject};
 use crate::ctl::host::cluster::survey::{Corrections, RunningCluster};
 use crate::ctl::host::plan::Plan;
+use crate::ctl::host::plan::step_names::{assert_steps, assert_undone_up_to};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, cluster_file as file};
-use crate::ctl::host::step_names::{assert_steps, assert_undone_up_to};
 use crate::ctl::host::steps::FileStep;
 use crate::format::wire::api::responses::Member;
 

@@ -66,7 +66,7 @@ pub(super) fn plan(findings: Vec<(PackagedService, Finding)>, only_if_due: bool)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::host::step_names::names;
+    use crate::ctl::host::plan::step_names::names;
 
     #[test]
     fn a_renewal_has_work_until_the_node_serves_a_certificate_that_is_not_due() {

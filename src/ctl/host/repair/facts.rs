@@ -7,7 +7,7 @@ use crate::ctl::commands::{restore, verify_backup};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::start::Space;
-use crate::ctl::host::own_service::OwnService;
+use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::data;
 use crate::ctl::host::time_stamp;
 use crate::format::advice::{NodeState, next_step};

@@ -4,10 +4,9 @@ use indicatif::HumanCount;
 use serde_json::json;
 
 use super::facts::{Base, CorruptionFacts};
-use crate::ctl::host::figures;
-use crate::ctl::host::own_service::OwnService;
-use crate::ctl::host::plan::{FactSheet, Plan};
+use crate::ctl::host::plan::{FactSheet, Plan, figures};
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{DataStep, ExpectedNode, UnitStep};
 use crate::ctl::output;
 use crate::fs::names::DataDir;

@@ -3,8 +3,8 @@
 
 use super::facts::{Base, Cause, ChosenBackup, CorruptionFacts};
 use super::plan::plan;
+use crate::ctl::host::plan::step_names::assert_steps;
 use crate::ctl::host::samples;
-use crate::ctl::host::step_names::assert_steps;
 use crate::fs::names::DataDir;
 
 /// `free` is the space for the copy of a backup, if one is needed.

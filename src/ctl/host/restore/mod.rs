@@ -1,5 +1,8 @@
 //! `aspenctl restore --replace`: a backup takes the place of the service's own data.
+//!
+//! `in_place` restores into a data directory, without systemd.
 
+pub(crate) mod in_place;
 pub(super) mod members;
 mod plan;
 #[cfg(test)]
@@ -19,12 +22,11 @@ use super::cluster::{file, is_local};
 use super::facts::nodes::{FoundNode, HostFacts};
 use super::facts::start::Space;
 use super::lock::take_host;
-use super::own_service::OwnService;
-use super::plan::FactSheet;
+use super::plan::{FactSheet, summary};
 use super::refusal::Refusal;
 use super::service::full_unit_name;
+use super::setup::own_service::OwnService;
 use super::steps::data;
-use super::summary;
 use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;

@@ -8,8 +8,8 @@ use super::plan::{RestoreFacts, plan};
 use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
 use crate::ctl::connection::explore::Clusters;
+use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::samples;
-use crate::ctl::host::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::format::Kind;
 
 fn facts(members: &[u64]) -> RestoreFacts {

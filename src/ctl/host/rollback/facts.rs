@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use super::legacy_unit;
 use crate::ctl::error::CtlError;
-use crate::ctl::host::backend_choice::{chooses_redb, text_with_sqlite};
-use crate::ctl::host::drop_ins::for_instance;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::start::Space;
@@ -14,6 +12,8 @@ use crate::ctl::host::facts::{programs, wrapper};
 use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::NODE_PROGRAM;
+use crate::ctl::host::service::backend_choice::{chooses_redb, text_with_sqlite};
+use crate::ctl::host::service::drop_ins::for_instance;
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::wait::MEMBERS_TIMEOUT;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::config::translate::Translation;
-use crate::ctl::host::drop_ins::{self, for_instance};
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::{hooks, wrapper};
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::drop_ins::{self, for_instance};
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{UnitFacts, trial};
 use crate::ctl::host::upgrade_record::UpgradeRecord;

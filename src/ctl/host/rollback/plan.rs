@@ -15,12 +15,13 @@ use crate::config::cluster_file::ClusterFile;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::{SHARED_NAMES, kept_name};
-use crate::ctl::host::plan::{FactSheet, Plan, Undo};
+use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
+use crate::ctl::host::service::{
+    LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER, drop_ins,
+};
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::ctl::host::{drop_ins, figures};
 use crate::format::Kind;
 use crate::fs::names::{DataDir, parent, with_suffix};
 use crate::migration::legacy::limits::limits;

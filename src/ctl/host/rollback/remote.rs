@@ -18,11 +18,11 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::file;
 use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::plan::{FactSheet, Plan, Undo};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::reports::{
+use crate::ctl::host::plan::reports::{
     MEMBER_FAILURE, has_steps, members_with, plan_of, remote_step, upgrade_arguments,
 };
+use crate::ctl::host::plan::{FactSheet, Plan, Undo};
+use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::PackagedService;
 use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
@@ -304,8 +304,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::MemberState::{HasFiles, NeedsFiles, Runs, Swapped};
     use super::*;
+    use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
-    use crate::ctl::host::step_names::{names, undone};
 
     fn reports(states: [MemberState; 3]) -> MemberReports<MemberFacts> {
         let mut reports = samples::reports(states.map(|state| MemberFacts {

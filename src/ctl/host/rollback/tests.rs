@@ -4,9 +4,9 @@
 use super::facts::{DataFigures, DataState, RollbackFacts};
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::plan::Plan;
+use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
-use crate::ctl::host::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::upgrade_record::KeptUnit;
 use crate::format::Kind;
 use crate::migration::legacy::limits::DataShape;

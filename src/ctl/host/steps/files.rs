@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use crate::config::rewrite::{self, NewSetting};
 use crate::ctl::error::CtlError;
-use crate::ctl::host::backend_choice::with_sqlite;
 use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
-use crate::ctl::host::drop_ins;
 use crate::ctl::host::read_text;
+use crate::ctl::host::service::backend_choice::with_sqlite;
+use crate::ctl::host::service::drop_ins;
 use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};

@@ -14,8 +14,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::host::environment;
-use crate::ctl::host::service::{self, PackagedService};
+use crate::ctl::host::service::{self, PackagedService, environment};
 use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::host::wait::{MEMBERS_TIMEOUT, wait_for};
 use crate::fs::durable::system_files;

@@ -2,10 +2,13 @@
 //!
 //! `unit_file` splits a unit's files into settings. `trial` has systemd run some of them in a temporary
 //! unit, to see what they do. `relations` asks for the dependencies between units.
+//!
+//! `unit_paths` finds the paths that keep a unit from starting.
 
 pub(super) mod relations;
 pub(super) mod trial;
 pub(super) mod unit_file;
+pub(super) mod unit_paths;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;

@@ -46,11 +46,10 @@ use super::cluster::file;
 use super::cluster::remote::parse_template;
 use super::facts::nodes::HostFacts;
 use super::lock::take_host;
-use super::plan::FactSheet;
+use super::plan::{FactSheet, summary};
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::steps::Step;
-use super::summary;
 use super::systemd::UnitFacts;
 use super::upgrade_record::UpgradeRecord;
 use crate::config::cluster_file::ClusterFile;
@@ -200,9 +199,9 @@ fn replace(
     facts.read_checks(host)?;
     let mut plan = plan::plan(facts, host, !options.with_others)?;
     if options.with_others {
-        super::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
+        super::plan::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     }
-    super::nightly_backups::add_to(plan)
+    super::setup::nightly_backups::add_to(plan)
         .carry_out(&options.consent, json, || summary(&record, host))
 }
 

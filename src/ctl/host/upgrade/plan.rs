@@ -20,12 +20,12 @@ use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::kept_name;
-use crate::ctl::host::plan::{FactSheet, Plan, Undo};
+use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER};
+use crate::ctl::host::rollback;
+use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER, drop_ins};
 use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
 use crate::ctl::host::upgrade_record::{DisplacedFile, KeptUnit, UpgradeRecord};
-use crate::ctl::host::{drop_ins, figures, rollback};
 use crate::fs::names::{DataDir, parent};
 
 /// If `stores_address`, a member waits for the others, to have its peer address stored.

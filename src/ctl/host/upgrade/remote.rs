@@ -8,9 +8,9 @@ use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
+use crate::ctl::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
 use crate::ctl::host::plan::{Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::reports::{self, has_steps, members_with, plan_of, remote_step};
 use crate::ctl::host::rollback;
 use crate::ctl::host::steps::{ClusterStep, Step};
 
@@ -122,8 +122,8 @@ fn require_fitting_members(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
-    use crate::ctl::host::step_names::{names, undone};
 
     type Change = fn(&mut [MemberFacts; 3]);
 

@@ -11,10 +11,10 @@ use crate::config::settings::Backend;
 use crate::config::translate::Translation;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::FoundNode;
+use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{LOCAL_UNITS, SERVICE_USER, is_packaged_unit};
+use crate::ctl::host::service::{LOCAL_UNITS, SERVICE_USER, drop_ins, is_packaged_unit};
 use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
-use crate::ctl::host::{drop_ins, read_text};
 use crate::fs::durable;
 
 pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {

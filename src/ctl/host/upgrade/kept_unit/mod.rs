@@ -20,11 +20,12 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::dialled;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::{self, drop_ins};
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
-use crate::ctl::host::{drop_ins, read_text, service};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::{names, shell_quote};
 

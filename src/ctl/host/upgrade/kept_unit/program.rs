@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use super::variables;
 use crate::config::launch::Launch;
-use crate::ctl::host::backend_choice::text_with_sqlite;
-use crate::ctl::host::drop_ins::quoted;
 use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::facts::{hooks, programs, wrapper};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::NODE_PROGRAM;
+use crate::ctl::host::service::backend_choice::text_with_sqlite;
+use crate::ctl::host::service::drop_ins::quoted;
 use crate::ctl::host::systemd::trial;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::fs::durable;

@@ -13,10 +13,10 @@ use crate::ctl::host::plan::{FactSheet, Plan};
 use crate::ctl::host::steps::ClusterStep;
 
 /// All that a member says after a failure. The command with `--remote` has the advice for the cluster.
-pub(super) const MEMBER_FAILURE: &str = "No write is lost.";
+pub(in crate::ctl::host) const MEMBER_FAILURE: &str = "No write is lost.";
 
 /// The members whose report has what `is_wanted` accepts.
-pub(super) fn members_with<F>(
+pub(in crate::ctl::host) fn members_with<F>(
     reports: &MemberReports<F>,
     is_wanted: impl Fn(&MemberReport<F>) -> bool,
 ) -> Vec<u64> {
@@ -24,11 +24,11 @@ pub(super) fn members_with<F>(
     wanted.map(|(id, _)| *id).collect()
 }
 
-pub(super) fn has_steps<F>(report: &MemberReport<F>) -> bool {
+pub(in crate::ctl::host) fn has_steps<F>(report: &MemberReport<F>) -> bool {
     !report.steps.is_empty()
 }
 
-pub(super) fn remote_step(
+pub(in crate::ctl::host) fn remote_step(
     remotes: &RemoteHosts,
     ids: Vec<u64>,
     arguments: &str,
@@ -43,7 +43,10 @@ pub(super) fn remote_step(
 }
 
 /// A legacy node keeps the port of its API, which the file need not name.
-pub(super) fn take_ports(file: &mut ClusterFile, port_of_line: impl Fn(u64) -> Option<u16>) {
+pub(in crate::ctl::host) fn take_ports(
+    file: &mut ClusterFile,
+    port_of_line: impl Fn(u64) -> Option<u16>,
+) {
     for (id, line) in &mut file.members {
         if line.http.is_none() {
             line.http = port_of_line(*id).map(|port| with_port(&line.peer, port));
@@ -52,7 +55,11 @@ pub(super) fn take_ports(file: &mut ClusterFile, port_of_line: impl Fn(u64) -> O
 }
 
 /// A plan that shows what each member has found, and has no steps yet.
-pub(super) fn plan_of<F>(remotes: &RemoteHosts, reports: &MemberReports<F>, verb: &str) -> Plan {
+pub(in crate::ctl::host) fn plan_of<F>(
+    remotes: &RemoteHosts,
+    reports: &MemberReports<F>,
+    verb: &str,
+) -> Plan {
     let mut plan = Plan {
         found: FactSheet::new(format!("Asked {} members.", reports.len())),
         after_failure: format!("Remove the cause, and run aspenctl {verb} again in the same way."),
@@ -80,10 +87,11 @@ pub(super) fn plan_of<F>(remotes: &RemoteHosts, reports: &MemberReports<F>, verb
 }
 
 /// The headline once [`ClusterStep::CompareData`] has passed.
-pub(super) const SAME_DATA: &str = "Done. The cluster serves, and its members hold the same data.";
+pub(in crate::ctl::host) const SAME_DATA: &str =
+    "Done. The cluster serves, and its members hold the same data.";
 
 /// The summary of a cluster that serves.
-pub(super) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
+pub(in crate::ctl::host) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
     let mut sheet = FactSheet::new(headline.to_owned());
     let Ok(members) = ClusterAccess::to_all(file).members_now() else {
         return sheet;
@@ -102,7 +110,7 @@ pub(super) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
 }
 
 /// The arguments of `upgrade --remote` on each member.
-pub(super) fn upgrade_arguments(is_live: bool) -> &'static str {
+pub(in crate::ctl::host) fn upgrade_arguments(is_live: bool) -> &'static str {
     if is_live {
         "upgrade --cluster - --with-others --live"
     } else {

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 
 use super::{Host, execute};
 use crate::ctl::error::CtlError;
+use crate::ctl::host::plan::step_names::name;
 use crate::ctl::host::plan::{Plan, Undo};
-use crate::ctl::host::step_names::name;
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep};
 use crate::fs::names::DataDir;
 use crate::os::exit::Exit;

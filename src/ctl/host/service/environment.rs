@@ -8,10 +8,10 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
-use super::systemd::unit_file::UnitSettings;
-use super::{read_text, systemd};
+use super::{LOCAL_UNITS, PackagedService, TEMPLATE};
 use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
+use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::ctl::host::{read_text, systemd};
 use crate::fs::durable;
 
 const CONFIG: &str = "ASPEN_CONFIG";
@@ -23,7 +23,7 @@ const FLAGS: [(&str, &str); 3] = [
 ];
 
 /// The service that a command without endpoints is for. `None` if its variables name another node.
-pub(super) fn local_service() -> Option<PackagedService> {
+pub(in crate::ctl::host) fn local_service() -> Option<PackagedService> {
     let own = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let config = own(CONFIG).map(PathBuf::from);
     let service = PackagedService::with_config(config.as_deref());
@@ -44,7 +44,7 @@ pub(crate) fn of_local_node() -> Vec<(OsString, OsString)> {
 }
 
 /// Empty if no node could start with them: one that runs was started with others.
-pub(super) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
+pub(in crate::ctl::host) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
     let settings = UnitSettings::read(&unit_files(service));
     let mut variables = variables_in(&settings, &service.unit(), read_text);
     // A user who may not read the file can still use the address.

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::systemd::UnitFacts;
-use super::systemd::unit_file::UnitSettings;
+use super::UnitFacts;
+use super::unit_file::UnitSettings;
 use crate::format::advice::show_home;
 use crate::fs::durable;
 use crate::os::own_unit::HOMES;
@@ -20,14 +20,14 @@ const NEEDED_BY: [&str; 7] = [
 ];
 
 /// A path, and the setting and the file that name it.
-pub(super) struct NamedPath {
-    pub(super) path: PathBuf,
+pub(in crate::ctl::host) struct NamedPath {
+    pub(in crate::ctl::host) path: PathBuf,
     setting: String,
     file: PathBuf,
 }
 
 impl NamedPath {
-    pub(super) fn describe_missing(&self) -> String {
+    pub(in crate::ctl::host) fn describe_missing(&self) -> String {
         format!(
             "{} does not exist, but {}= in {} needs it. If it is on another disk, mount that disk. \
              Otherwise create it, or correct that file and run `systemctl daemon-reload`.",
@@ -72,7 +72,7 @@ fn named_paths(unit: &UnitFacts) -> Vec<NamedPath> {
 }
 
 /// Each missing path once. Only root can tell.
-pub(super) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
+pub(in crate::ctl::host) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
     let mut paths = named_paths(unit);
     paths.retain(|named| durable::resolved_dir(&named.path).is_err());
     paths.sort_by(|a, b| a.path.cmp(&b.path));
@@ -81,7 +81,7 @@ pub(super) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
 }
 
 /// Explains why the sandbox of `unit` hides its data directory `dir`, if it does.
-pub(super) fn describe_hidden(unit: &UnitFacts, dir: &Path) -> Option<String> {
+pub(in crate::ctl::host) fn describe_hidden(unit: &UnitFacts, dir: &Path) -> Option<String> {
     let dir = durable::resolved_dir(dir).ok()?;
     let is_below = |places: &[&str]| places.iter().any(|place| dir.starts_with(place));
     let is_bound = named_paths(unit)

@@ -1,4 +1,15 @@
 //! A plan: what was found, the steps, and their undo.
+//!
+//! - `executor` prints a plan, runs its steps, and undoes them if one fails.
+//! - `figures` and `summary` describe the data, before and after a command.
+//! - `reports` makes one plan of the members' dry runs.
+
+mod executor;
+pub(super) mod figures;
+pub(super) mod reports;
+#[cfg(test)]
+pub(super) mod step_names;
+pub(super) mod summary;
 
 use serde_json::{Map, Value, json};
 

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::connection::client::{Client, STATUS};
-use crate::ctl::host::drop_ins;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts, command_of};
 use crate::ctl::host::plan::{Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::PackagedService;
+use crate::ctl::host::service::{PackagedService, drop_ins};
 use crate::ctl::host::steps::{FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::output;
@@ -18,21 +17,24 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 
 /// A packaged service, which need not have run.
-pub(super) struct OwnService {
-    pub(super) service: PackagedService,
-    pub(super) launch: Launch,
+pub(in crate::ctl::host) struct OwnService {
+    pub(in crate::ctl::host) service: PackagedService,
+    pub(in crate::ctl::host) launch: Launch,
     /// `None` if it has no configuration file yet.
-    pub(super) loaded: Option<LoadedConfig>,
+    pub(in crate::ctl::host) loaded: Option<LoadedConfig>,
     /// Whether its program runs. One that has failed, and waits for its restart, does not.
-    pub(super) is_up: bool,
+    pub(in crate::ctl::host) is_up: bool,
     /// The running units that its stop takes along.
-    pub(super) bound_units: Vec<String>,
+    pub(in crate::ctl::host) bound_units: Vec<String>,
     /// Whether a command that was interrupted keeps it from starting.
-    pub(super) is_guarded: bool,
+    pub(in crate::ctl::host) is_guarded: bool,
 }
 
 impl OwnService {
-    pub(super) fn of(service: PackagedService, facts: &HostFacts) -> Result<Self, Refusal> {
+    pub(in crate::ctl::host) fn of(
+        service: PackagedService,
+        facts: &HostFacts,
+    ) -> Result<Self, Refusal> {
         let unit = service.unit();
         if facts.node(&unit).is_some_and(|node| node.unit.is_masked()) {
             return Err(Refusal::Masked(unit));
@@ -109,7 +111,7 @@ impl OwnService {
     }
 
     /// The service `unit`, or else the only one. `command` is for the advice if there are several.
-    pub(super) fn choose(
+    pub(in crate::ctl::host) fn choose(
         facts: &HostFacts,
         unit: Option<String>,
         command: &'static str,
@@ -131,7 +133,7 @@ impl OwnService {
     }
 
     /// The service whose node has this `id`.
-    pub(super) fn with_id(facts: &HostFacts, id: u64) -> Result<Self, Refusal> {
+    pub(in crate::ctl::host) fn with_id(facts: &HostFacts, id: u64) -> Result<Self, Refusal> {
         for service in Self::in_use(facts) {
             let own = Self::of(service, facts)?;
             if own
@@ -146,7 +148,7 @@ impl OwnService {
     }
 
     /// The packaged services that have run, or that are being set up.
-    pub(super) fn in_use(facts: &HostFacts) -> Vec<PackagedService> {
+    pub(in crate::ctl::host) fn in_use(facts: &HostFacts) -> Vec<PackagedService> {
         let is_in_use = |node: &&FoundNode| {
             let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
             // The packaged unit may lead to the same directory.
@@ -161,7 +163,7 @@ impl OwnService {
             .collect()
     }
 
-    pub(super) fn data_dir(&self) -> DataDir {
+    pub(in crate::ctl::host) fn data_dir(&self) -> DataDir {
         let configured = self
             .loaded
             .as_ref()
@@ -169,13 +171,13 @@ impl OwnService {
         DataDir::new(configured.unwrap_or_else(|| self.service.state_dir()))
     }
 
-    pub(super) fn config_file(&self) -> PathBuf {
+    pub(in crate::ctl::host) fn config_file(&self) -> PathBuf {
         let named = self.loaded.as_ref().and_then(|it| it.file.clone());
         named.unwrap_or_else(|| self.service.config_file())
     }
 
     /// What its node says of itself, if it runs.
-    pub(super) fn status(&self) -> Option<Status> {
+    pub(in crate::ctl::host) fn status(&self) -> Option<Status> {
         let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
         let client = Client::of_node(&loaded.settings).ok()?;
         client
@@ -184,13 +186,13 @@ impl OwnService {
     }
 
     /// Whether its node runs, and is of release 0.6.0 or later. Earlier ones read credentials only at a start.
-    pub(super) fn can_reload_credentials(&self) -> bool {
+    pub(in crate::ctl::host) fn can_reload_credentials(&self) -> bool {
         self.status()
             .is_some_and(|status| status.token_settings.is_some())
     }
 
     /// Has the steps so far reversed if one fails, unless the node was down before them.
-    pub(super) fn undo_steps_so_far(&self, plan: &mut Plan) {
+    pub(in crate::ctl::host) fn undo_steps_so_far(&self, plan: &mut Plan) {
         if self.is_up && !self.is_guarded {
             let outcome = format!("{} runs again as it does now", self.service.unit());
             plan.undo_steps_so_far(Undo::Reverse, outcome);
@@ -198,12 +200,12 @@ impl OwnService {
     }
 
     /// No boot may start the node between these steps and those of [`Self::start_steps`].
-    pub(super) fn stop_steps(&self) -> [Step; 2] {
+    pub(in crate::ctl::host) fn stop_steps(&self) -> [Step; 2] {
         let unit = self.service.unit();
         [FileStep::guard(&unit).into(), UnitStep::Stop(unit).into()]
     }
 
-    pub(super) fn start_steps(&self) -> [Step; 3] {
+    pub(in crate::ctl::host) fn start_steps(&self) -> [Step; 3] {
         let unit = self.service.unit();
         [
             FileStep::remove_guard(&unit).into(),

@@ -3,12 +3,12 @@
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
-use super::facts::start::{Space, StartFacts};
-use super::plan::{FactSheet, Plan};
-use super::refusal::Refusal;
+use super::{FactSheet, Plan};
 use crate::config::sections::Sections;
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
+use crate::ctl::host::facts::start::{Space, StartFacts};
+use crate::ctl::host::refusal::Refusal;
 use crate::ctl::output;
 use crate::format::Kind;
 use crate::fs::names::parent;
@@ -25,11 +25,11 @@ const USUAL_RESERVE_BYTES: u64 = 100 << 20;
 const LONG_SECONDS: u64 = 10;
 
 /// About how long a node is down while `data` is copied.
-pub(super) fn seconds_for_copy(data: &DataSummary) -> u64 {
+pub(in crate::ctl::host) fn seconds_for_copy(data: &DataSummary) -> u64 {
     FIXED_SECONDS + data.bytes / BYTES_PER_SECOND + data.keys / KEYS_PER_SECOND
 }
 
-pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
+pub(in crate::ctl::host) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     let dir = parent(&data.state);
     let backend = if data.backend == Kind::Sqlite {
         "sqlite"
@@ -49,7 +49,7 @@ pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
 }
 
 /// Fails if the space is short.
-pub(super) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refusal> {
+pub(in crate::ctl::host) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refusal> {
     let mut text = format!("{} needed", DecimalBytes(space.needed));
     if let Some(free) = space.free {
         text += &format!(", {} free", DecimalBytes(free));
@@ -62,13 +62,13 @@ pub(super) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refu
     space.require()
 }
 
-pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
+pub(in crate::ctl::host) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
     let text = format!("about {seconds} s{remark}");
     sheet.add("downtime", &text, json!({"downtime_seconds": seconds}));
 }
 
 /// Adds what a start costs, and the warnings of its dry run. Fails if the node would not start.
-pub(super) fn add_start(
+pub(in crate::ctl::host) fn add_start(
     plan: &mut Plan,
     start: &StartFacts,
     data: Option<&DataSummary>,
@@ -110,7 +110,11 @@ pub(super) fn add_start(
 }
 
 /// Adds what clients need.
-pub(super) fn add_clients(sheet: &mut FactSheet, settings: &Sections, has_legacy_clients: bool) {
+pub(in crate::ctl::host) fn add_clients(
+    sheet: &mut FactSheet,
+    settings: &Sections,
+    has_legacy_clients: bool,
+) {
     let http = &settings.http;
     let needs_token = http.token.is_some() || !http.clients.is_empty();
     let needs = match (http.tls().is_some(), needs_token) {

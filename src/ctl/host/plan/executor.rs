@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use signal_hook::consts::SIGHUP;
 
-use super::facts::processes::NodeProcess;
-use super::plan::{FactSheet, Plan, Undo};
-use super::steps::Step;
-use super::systemd::{UnitFacts, systemctl};
+use super::{FactSheet, Plan, Undo};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::ctl::host::facts::processes::NodeProcess;
+use crate::ctl::host::steps::Step;
+use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::output;
 use crate::fs::durable::system_files;
 use crate::telemetry::Chain;
@@ -52,7 +52,7 @@ impl Host for LocalHost {
 
 impl Plan {
     /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
-    pub(super) fn carry_out(
+    pub(in crate::ctl::host) fn carry_out(
         &self,
         consent: &ConsentOptions,
         json: bool,

@@ -7,17 +7,17 @@ use std::time::SystemTime;
 use indicatif::HumanCount;
 use serde_json::json;
 
+use super::FactSheet;
 use super::figures::add_data;
-use super::plan::FactSheet;
-use super::read_text;
-use super::steps::aside::SET_ASIDE;
+use crate::ctl::host::read_text;
+use crate::ctl::host::steps::aside::SET_ASIDE;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::history::{Record, Verified};
 use crate::migration::summary::DataSummary;
 
 /// Adds the result of a migration in `dir`: keys, verification and backups.
-pub(super) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
+pub(in crate::ctl::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
     let history = read_text(&dir.history()).unwrap_or_default();
     let record = history
         .lines()
@@ -60,7 +60,7 @@ pub(super) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
 }
 
 /// Adds the data that `dir` has now, and where its former data is.
-pub(super) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
+pub(in crate::ctl::host) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
     if let Ok(Some(data)) = DataSummary::read(dir) {
         add_data(sheet, &data);
     }
@@ -73,13 +73,13 @@ pub(super) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
     }
 }
 
-pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+pub(in crate::ctl::host) fn modified(path: &Path) -> Option<SystemTime> {
     durable::metadata(path).and_then(|it| it.modified()).ok()
 }
 
 /// Says "Done" only if no former member serves another cluster. `peers` are those that do, and the command
 /// `join` brings them into this one.
-pub(super) fn done_unless_left_behind(
+pub(in crate::ctl::host) fn done_unless_left_behind(
     outcome: &str,
     peers: &BTreeSet<String>,
     what_they_do: &str,

@@ -1,14 +1,14 @@
 //! Turns the nightly backups on for a node that `upgrade` or `join` sets up. A package that was upgraded
 //! leaves the timer as it was, which may be disabled.
 
-use super::plan::Plan;
-use super::steps::{Step, UnitStep};
-use super::systemd::systemctl;
+use crate::ctl::host::plan::Plan;
+use crate::ctl::host::steps::{Step, UnitStep};
+use crate::ctl::host::systemd::systemctl;
 
 const TIMER: &str = "aspen-backup.timer";
 
 /// Appends the steps if `plan` enables a node. A masked timer stays masked.
-pub(super) fn add_to(mut plan: Plan) -> Plan {
+pub(in crate::ctl::host) fn add_to(mut plan: Plan) -> Plan {
     let enables_node = |step: &Step| matches!(step, Step::Unit(UnitStep::Enable { .. }));
     if plan.steps.iter().any(enables_node)
         && systemctl(&["show", "-P", "UnitFileState", TIMER])

@@ -20,20 +20,20 @@ use crate::fs::durable::system_files::FileOwner;
 const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
 /// What a member needs besides its id and its data.
-pub(super) struct MemberSetup {
-    pub(super) settings: Vec<NewSetting>,
+pub(in crate::ctl::host) struct MemberSetup {
+    pub(in crate::ctl::host) settings: Vec<NewSetting>,
     /// The secrets as variables, for a check of the settings before the credentials are written.
-    pub(super) variables: BTreeMap<String, String>,
-    pub(super) steps: Vec<FileStep>,
+    pub(in crate::ctl::host) variables: BTreeMap<String, String>,
+    pub(in crate::ctl::host) steps: Vec<FileStep>,
     /// What the file leaves unprotected.
-    pub(super) warning: Option<&'static str>,
+    pub(in crate::ctl::host) warning: Option<&'static str>,
     /// Whether the operator has installed the certificate, which then stays.
-    pub(super) has_own_certificate: bool,
+    pub(in crate::ctl::host) has_own_certificate: bool,
 }
 
 impl MemberSetup {
     /// For the member with the line `id`, whose API listens on `listen`. `present` are its settings so far.
-    pub(super) fn of(
+    pub(in crate::ctl::host) fn of(
         file: &ClusterFile,
         id: u64,
         listen: SocketAddr,
@@ -101,7 +101,10 @@ impl MemberSetup {
 }
 
 /// A variable or a flag of the service must not undo what the file says.
-pub(super) fn require_no_override(loaded: &LoadedConfig, unit: &str) -> Result<(), Refusal> {
+pub(in crate::ctl::host) fn require_no_override(
+    loaded: &LoadedConfig,
+    unit: &str,
+) -> Result<(), Refusal> {
     let mut contradictions = loaded.contradictions();
     contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
     match contradictions.first() {
@@ -134,7 +137,7 @@ fn initial_members(file: &ClusterFile, present: Option<&Sections>) -> Vec<NewSet
     settings
 }
 
-pub(super) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
+pub(in crate::ctl::host) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
     let table = format!("cluster.initial_members.{id}");
     [
         NewSetting::text(&format!("{table}.peer"), &file.members[&id].peer),
@@ -143,7 +146,10 @@ pub(super) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
 }
 
 /// Whether the API has a certificate in another file than the generated one, or in its place.
-pub(super) fn has_own_certificate(settings: &Sections, service: &PackagedService) -> bool {
+pub(in crate::ctl::host) fn has_own_certificate(
+    settings: &Sections,
+    service: &PackagedService,
+) -> bool {
     settings.http.tls().is_some_and(|(path, _)| {
         path != service.certificate_files().0
             || matches!(certificates::examine(path), FoundCertificate::OfOperator)
@@ -151,7 +157,7 @@ pub(super) fn has_own_certificate(settings: &Sections, service: &PackagedService
 }
 
 /// The key of the API, and a new certificate for `names`.
-pub(super) fn certificate_files(
+pub(in crate::ctl::host) fn certificate_files(
     file: &ClusterFile,
     names: BTreeSet<String>,
     service: &PackagedService,

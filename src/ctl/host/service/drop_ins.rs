@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::service::{LOCAL_UNITS, TEMPLATE};
+use super::{LOCAL_UNITS, TEMPLATE};
 
 /// Drop-ins apply in the order of their names. Those that must have the last word begin with `zz`.
 const GUARD: &str = "zz-aspenctl-guard.conf";
@@ -13,13 +13,13 @@ const KEPT_UNIT_VARIABLES: &str = "zz-aspenctl-keep-unit.env";
 const DATA_ACCESS: &str = "10-aspenctl-upgrade.conf";
 
 /// The directory of the drop-ins of `unit`.
-pub(super) fn dir_of(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn dir_of(unit: &str) -> PathBuf {
     Path::new(LOCAL_UNITS).join(format!("{unit}.d"))
 }
 
 /// The path that a file of the legacy template `aspen-node@.service` has once it is copied for `unit`.
 /// Other files keep theirs.
-pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn for_instance(file: &Path, unit: &str) -> PathBuf {
     if file == Path::new(LOCAL_UNITS).join(TEMPLATE) {
         return file.with_file_name(unit);
     }
@@ -30,19 +30,19 @@ pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 }
 
 /// Whether a procedure has written this file.
-pub(super) fn is_generated(file: &Path) -> bool {
+pub(in crate::ctl::host) fn is_generated(file: &Path) -> bool {
     [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT]
         .iter()
         .any(|name| file.ends_with(name))
 }
 
-pub(super) fn guard_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn guard_file(unit: &str) -> PathBuf {
     dir_of(unit).join(GUARD)
 }
 
 /// Keeps a unit from starting: by hand, at a boot, and after a crash. It lets the unit run on. Unlike a
 /// mask, it needs no change to the unit's own file. It also has a stop end all of the unit's processes.
-pub(super) fn guard() -> String {
+pub(in crate::ctl::host) fn guard() -> String {
     format!(
         "# Written by aspenctl. This unit must not start: on its present files, it could lose writes.\n\
          # `aspenctl upgrade` or `aspenctl rollback` removes this file when the unit may run again.\n\
@@ -58,16 +58,16 @@ pub(super) fn guard() -> String {
 }
 
 /// A guard that lets the unit start with its hooks and dependencies, but without a node.
-pub(super) const GUARD_WITHOUT_NODE: &str = "\
+pub(in crate::ctl::host) const GUARD_WITHOUT_NODE: &str = "\
     # Written by aspenctl. This unit runs no node until `aspenctl upgrade` or `aspenctl rollback` ends.\n\
     [Service]\nType=simple\nRemainAfterExit=yes\nRestart=no\nPIDFile=\n\
     ExecStart=\nExecStart=/bin/true\nExecStartPost=\nExecStop=\n";
 
-pub(super) fn kept_unit_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn kept_unit_file(unit: &str) -> PathBuf {
     dir_of(unit).join(KEPT_UNIT)
 }
 
-pub(super) fn kept_unit_variables_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn kept_unit_variables_file(unit: &str) -> PathBuf {
     dir_of(unit).join(KEPT_UNIT_VARIABLES)
 }
 
@@ -77,25 +77,25 @@ pub(super) fn kept_unit_variables_file(unit: &str) -> PathBuf {
 const PROGRAM_CHECK: &str = r#"ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr/bin/aspen-node || { echo '/usr/bin/aspen-node is missing, or is the legacy program, which would lose writes. Install the package aspen again.' >&2; journalctl --sync; exit 78; }""#;
 
 /// Has a legacy unit run this release. `more` are further lines of `[Service]`.
-pub(super) fn kept_unit(unit: &str, more: &[String]) -> String {
+pub(in crate::ctl::host) fn kept_unit(unit: &str, more: &[String]) -> String {
     let comment = "# Written by aspenctl upgrade. Do not remove this file: only aspenctl rollback goes back safely.";
     with_variables(comment, unit, KEPT_UNIT_VARIABLES, more) + PROGRAM_CHECK + "\n"
 }
 
-pub(super) fn data_access_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn data_access_file(unit: &str) -> PathBuf {
     dir_of(unit).join(DATA_ACCESS)
 }
 
-pub(super) fn on_sqlite_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn on_sqlite_file(unit: &str) -> PathBuf {
     dir_of(unit).join(ON_SQLITE)
 }
 
-pub(super) fn on_sqlite_variables_file(unit: &str) -> PathBuf {
+pub(in crate::ctl::host) fn on_sqlite_variables_file(unit: &str) -> PathBuf {
     dir_of(unit).join(ON_SQLITE_VARIABLES)
 }
 
 /// Puts a legacy unit on its SQLite backend. `more` are further lines of `[Service]`.
-pub(super) fn on_sqlite(unit: &str, more: &[String]) -> String {
+pub(in crate::ctl::host) fn on_sqlite(unit: &str, more: &[String]) -> String {
     let comment = "# Written by aspenctl rollback. The data is in SQLite: on redb, this node would start empty.";
     with_variables(comment, unit, ON_SQLITE_VARIABLES, more)
 }
@@ -115,7 +115,7 @@ fn with_variables(comment: &str, unit: &str, file_name: &str, more: &[String]) -
 }
 
 /// A line of an environment file.
-pub(super) fn variable_line(name: &str, value: &str) -> String {
+pub(in crate::ctl::host) fn variable_line(name: &str, value: &str) -> String {
     let mut escaped = String::new();
     for character in value.chars() {
         if "\"\\`$".contains(character) {
@@ -127,7 +127,7 @@ pub(super) fn variable_line(name: &str, value: &str) -> String {
 }
 
 /// `text` as one word of a unit's setting.
-pub(super) fn quoted(text: &str) -> String {
+pub(in crate::ctl::host) fn quoted(text: &str) -> String {
     let escaped = text
         .replace('\\', "\\\\")
         .replace('"', "\\\"")

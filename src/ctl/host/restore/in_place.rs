@@ -8,14 +8,13 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::lock::take_host;
-use super::plan::{FactSheet, Plan};
-use super::repair::service_on;
-use super::steps::{DataStep, FileStep, UnitStep};
-use super::summary;
 use crate::ctl::commands::restore::RestoreOptions;
 use crate::ctl::commands::verify_backup;
 use crate::ctl::error::CtlError;
+use crate::ctl::host::lock::take_host;
+use crate::ctl::host::plan::{FactSheet, Plan, summary};
+use crate::ctl::host::repair::service_on;
+use crate::ctl::host::steps::{DataStep, FileStep, UnitStep};
 use crate::ctl::output;
 use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;

@@ -1,4 +1,12 @@
 //! A service of the packages, and the paths that belong to it.
+//!
+//! - `drop_ins` has the files that the commands write for a unit.
+//! - `environment` reads the service's variables, so that all commands find this machine's node.
+//! - `backend_choice` edits the files that choose redb.
+
+pub(super) mod backend_choice;
+pub(super) mod drop_ins;
+pub(crate) mod environment;
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +18,7 @@ use crate::config::DEFAULT_FILE;
 use crate::fs::durable::{self, system_files::FileOwner};
 
 /// The configuration that the packages install.
-pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../packaging/config.toml");
+pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
 /// The units that the operator owns.
 pub(super) const LOCAL_UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
@@ -174,7 +182,7 @@ mod tests {
     /// A new installation would use the tokens and certificates that stay unnoticed.
     #[test]
     fn a_purge_names_all_that_join_leaves() {
-        let script = include_str!("../../../packaging/debian/aspen.postrm");
+        let script = include_str!("../../../../packaging/debian/aspen.postrm");
         let (_, last_loop) = script.rsplit_once("for file in ").unwrap();
         let (patterns, _) = last_loop.split_once("; do").unwrap();
         let patterns = patterns
