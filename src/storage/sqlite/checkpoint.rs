@@ -30,6 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::MutexGuard;
 use rusqlite::Connection;
 
 use super::SharedDatabase;
@@ -213,17 +214,14 @@ impl SharedDatabase {
             left = added;
         }
         let (mut complete, mut writer_waited, mut after) = (false, Duration::ZERO, None);
-        let is_wanted = match priority {
-            Priority::WhileIdle { commits } => commits == self.wal_monitor.commits(),
-            Priority::Normal | Priority::Paced => true,
-        };
         // Step 2. Skip it if the last pass left many pages uncopied: a reader of an old state
         // blocks them. Pages that were added after that pass began do not count here, so a fast
         // writer cannot prevent this step.
-        if is_wanted && pass.pages.saturating_sub(pass.copied) <= rest_pages {
+        if pass.pages.saturating_sub(pass.copied) <= rest_pages {
             // A snapshot or a digest pins the log for a long time, so waiting for it is useless.
-            if let Some(_no_snapshot) = self.snapshots.try_write() {
-                let writer = self.writer.lock();
+            if let Some(_no_snapshot) = self.snapshots.try_write()
+                && let Some(writer) = self.block_writer(priority)
+            {
                 let locked_at = Instant::now();
                 let commits = self.wal_monitor.commits();
                 let end = checkpoint(last_step)?;
@@ -250,6 +248,15 @@ impl SharedDatabase {
             took: began.elapsed(),
             writer_waited,
         })
+    }
+
+    /// Locks the writer, unless `priority` forbids that. A commit that is under way counts, too.
+    fn block_writer(&self, priority: Priority) -> Option<MutexGuard<'_, Option<SqliteWriter>>> {
+        let writer = self.writer.lock();
+        match priority {
+            Priority::WhileIdle { commits } if commits != self.wal_monitor.commits() => None,
+            _ => Some(writer),
+        }
     }
 
     /// For writes that no reserve was kept for. On a full disk, the log gets a part of what is free.
