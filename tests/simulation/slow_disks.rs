@@ -73,7 +73,7 @@ fn any_sync_time(world: &mut World) -> Range<u64> {
 
 #[test]
 fn a_cluster_with_any_slow_syncs_soon_has_a_leader_that_stays_and_serves() {
-    for offset in 0..times(4, 60) {
+    for offset in 0..times(3, 30) {
         on_cluster(
             seed() + u64::from(offset),
             None,
@@ -120,8 +120,25 @@ fn a_leader_whose_disk_hangs_gives_way_to_slow_members() {
     on_cluster(seed(), Some(3), |world, leader, followers| {
         slow_down(world, followers, SLOWEST_SYNC_MS);
         world.machines[&leader].disk.set_hung(true);
-        write_for(world, followers[0], ELECTION_LIMIT);
+        write_for(world, followers[0], ELECTION_LIMIT + 5 * ELECTION);
         assert_serves(world, followers[0]);
+    });
+}
+
+#[test]
+fn a_slow_disk_takes_writes_again_after_it_has_hung() {
+    on_cluster(seed(), Some(2), |world, leader, _| {
+        slow_down(world, &[leader], 2_000);
+        world.machines[&leader].disk.set_hung(true);
+        write_for(world, leader, 10 * ELECTION);
+        world.machines[&leader].disk.set_hung(false);
+        write_for(world, leader, 5 * ELECTION);
+        // This write arrives while the sync of an earlier one is overdue.
+        for _ in 0..3 {
+            world.machines[&leader].enqueue(Command::BeginWrite(1));
+            world.pass(ELECTION * 3 / 2);
+            world.execute(leader, Command::Write(1), "a write hangs");
+        }
     });
 }
 

@@ -18,6 +18,10 @@ use crate::telemetry::{events, milliseconds};
 /// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
 pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
 
+/// How long requests wait for a disk that completes nothing: more than two syncs of the slowest supported
+/// disk, and less than their own timeout.
+pub(crate) const LONG_HANG: Duration = Duration::from_secs(7);
+
 /// Shortest time between two messages about the reserve: free space may cross it again and again.
 const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -41,6 +45,8 @@ pub(crate) struct DiskHealth {
     pub(crate) log_delayed: bool,
     /// Like `delayed`, but for the whole stall timeout, whatever the reason.
     pub(crate) hangs: bool,
+    /// Like `delayed`, but for [`LONG_HANG`].
+    pub(crate) hangs_long: bool,
 }
 
 impl DiskHealth {
@@ -55,9 +61,9 @@ impl DiskHealth {
         self.stall.as_ref().map(Stall::to_string).or_else(slow)
     }
 
-    /// The current stall, if it has lasted long enough that requests no longer wait for the disk.
+    /// The current stall, if its current wait is so long that requests no longer wait for the disk.
     pub(super) fn long_stall(&self) -> Option<&Stall> {
-        let is_long = |stall: &&Stall| stall.hangs && stall.waited >= LOCK_TIME;
+        let is_long = |stall: &&Stall| stall.hangs && self.hangs_long;
         self.stall.as_ref().filter(is_long)
     }
 }

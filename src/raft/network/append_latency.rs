@@ -16,7 +16,7 @@ const SLOW_APPEND: Duration = Duration::from_millis(400);
 /// equally slow disk may wait that long, for the three syncs of a checkpoint.
 const MEMORY_FACTOR: u32 = 4;
 const SHORTEST_MEMORY: Duration = Duration::from_secs(5);
-const LONGEST_MEMORY: Duration = Duration::from_secs(12);
+const LONGEST_MEMORY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct AppendLatency(Mutex<BTreeMap<u64, Follower>>);

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use super::replication_stall::{self, ElectionHold};
 use crate::raft::context::Context;
-use crate::raft::disk::health::{DiskHealth, SlowReads, Stall};
+use crate::raft::disk::health::{DiskHealth, LONG_HANG, SlowReads, Stall};
 use crate::raft::leader::leadership_transfer::{is_leader, transfer_time, try_transfer};
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::storage::Work;
@@ -174,6 +174,7 @@ impl Monitor {
                 health.delayed = waited >= stall_timeout / 2;
                 health.log_delayed = log.waited >= stall_timeout / 2;
                 health.hangs = hangs;
+                health.hangs_long = waited >= LONG_HANG;
             });
             observed.send_replace(hangs);
         }
