@@ -166,9 +166,9 @@ pub(super) fn unavailable_reason(
     (lag > MAX_LAG || needs_snapshot).then(|| format!("node {id} lacks {lag} entries"))
 }
 
-/// The successor: `to`, or else the voter with the most entries. The nodes in `excluded` were
-/// asked, and did not answer or cannot write. Fails with [`Refusal::NotYet`] if no successor is
-/// available now.
+/// The successor: `to`, or else the voter with the most entries, if possible one whose recent syncs
+/// were fast. The nodes in `excluded` were asked, and did not answer or cannot write. Fails with
+/// [`Refusal::NotYet`] if no successor is available now.
 fn choose_successor(
     context: &Context,
     metrics: &RaftMetrics<Types>,
@@ -177,7 +177,7 @@ fn choose_successor(
 ) -> Result<u64, Refusal> {
     let unavailable_reason = |id| match excluded.contains(&id) {
         true => Some(format!(
-            "node {id} does not answer, or its disk takes no writes"
+            "node {id} does not answer, or its disk is slow or takes no writes"
         )),
         false => unavailable_reason(context, metrics, id),
     };
@@ -202,7 +202,9 @@ fn choose_successor(
             Some(reason) => reasons.push(reason),
         }
     }
-    let successor = available.into_iter().max_by_key(|id| matched(metrics, *id));
+    let latency = context.peers.append_latency();
+    let rank = |id: &u64| (!latency.was_slow(*id), matched(metrics, *id));
+    let successor = available.into_iter().max_by_key(rank);
     successor.ok_or_else(|| {
         let reasons = reasons.join("; ");
         Refusal::NotYet(format!("no other voter can lead now: {reasons}"))
