@@ -225,7 +225,7 @@ pub enum MigrationEvent<'a> {
 
 /// Whether the reason of a [`MigrationEvent::ReadInKeyOrder`] suggests a faulty disk or faulty
 /// memory. The source has passed its integrity check before that event. So if the sorted rows are
-/// wrong, they were corrupt during the sorting.
+/// wrong, they were corrupted during sorting.
 #[must_use]
 pub fn suggests_a_fault(reason: &Unsortable) -> bool {
     match reason {

@@ -220,7 +220,7 @@ fn what_it_waits_for(status: &RaftStatus) -> Option<String> {
     })
 }
 
-/// Ends the note of an empty start once the node has data. It is apart from the status checks,
+/// Clears the warning of an empty start once the node has data. It runs apart from the status checks,
 /// because it reads the disk.
 async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
     while app_state.refresh_prior_data(node).await.is_some() {

@@ -1,4 +1,4 @@
-//! What an error of a backend means for the node. SQLite and redb get the same responses.
+//! What an error of a backend means for the node. SQLite and redb share these rules.
 
 use nix::libc;
 use rusqlite::ffi;

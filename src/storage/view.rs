@@ -18,9 +18,9 @@ pub enum Query<'a> {
 pub struct QueryResult {
     /// The last entry that the view includes; 0 before the first, which changes no key.
     pub index: u64,
-    /// The response to [`Query::Keys`].
+    /// The result of [`Query::Keys`].
     pub values: Vec<Option<String>>,
-    /// The response to [`Query::Page`].
+    /// The result of [`Query::Page`].
     pub page: PairPage,
     /// The ttl of each value or pair.
     pub ttls: Vec<Option<u32>>,

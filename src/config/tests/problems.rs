@@ -397,7 +397,7 @@ fn a_very_long_value_is_shown_in_part() {
     assert!(problems[0].len() < 300);
 }
 
-/// A configuration that touches every kind of key, to be corrupt.
+/// A configuration that touches every kind of key, for the test to corrupt.
 const WHOLE: &str = r#"# Aspen
 [node]
 id = 3

@@ -225,7 +225,7 @@ impl Client {
         Ok(self.connection.ask(request, Retries::default())?.body)
     }
 
-    /// Like `fetch`, and also outlasts a time in which no node answers, as in a restart.
+    /// Like `request`, and also outlasts a time in which no node answers, as in a restart.
     pub(crate) fn request_with_retry<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
@@ -237,7 +237,7 @@ impl Client {
         Ok(self.connection.ask(request, retries)?.body)
     }
 
-    /// Like `fetch`. `redirect` runs before each repetition, and may [`prefer`](Self::prefer) a node.
+    /// Like `request`. `redirect` runs before each repetition, and may [`prefer`](Self::prefer) a node.
     pub(crate) fn request_with_redirect<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
@@ -250,7 +250,7 @@ impl Client {
         Ok(self.connection.ask(request, retries)?.body)
     }
 
-    /// Like `fetch`, for a write. The write is applied once, however often it has to be sent.
+    /// Like `request`, for a write. The write is applied once, however often it has to be sent.
     pub(crate) fn write<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,

@@ -8,7 +8,7 @@ use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
 const MANUAL_STEPS: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
-/// The response to whatever the packaged unit cannot take over.
+/// The advice for whatever the packaged unit cannot take over.
 const KEEP_UNIT: &str =
     "A single node can stay in its own unit instead: aspenctl upgrade --keep-unit";
 /// What to do about a cluster file that does not fit.

@@ -3,7 +3,7 @@
 //!
 //! The header has the checksum of the root, and each page has those of its children. Every page is
 //! compared with that checksum whenever it is read, and only the part that it covers is used. So a
-//! response, "no such key" included, is that of the commit as it was written, or an error.
+//! result, "no such key" included, is that of the commit as it was written, or an error.
 //!
 //! Invariants: no path has more than [`MAX_DEPTH`] pages; the keys of a scan are strictly ordered,
 //! so it visits no leaf twice; nothing is cached, so threads share a table without a lock.

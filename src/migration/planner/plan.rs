@@ -32,7 +32,7 @@ pub(crate) struct StartPlan {
 /// One step of a start. Paths are those that the files have before the first step.
 #[derive(Clone, Debug)]
 pub(crate) enum StartStep {
-    /// Gives a source that a killed run has left half retired its name back.
+    /// Restores the name of a source that a killed run left half retired.
     UndoPartialRetire,
     RemoveLeftovers(Vec<PathBuf>),
     /// Gives a file that a legacy node has left the name that fits it.
@@ -61,12 +61,12 @@ pub(crate) enum StartStep {
     TakeOverLog,
     /// Retires the source of a copy that is published already.
     RetireSource(Box<Record>),
-    /// Does what is missing of the record of a migration: the given one, or else the one whose source
+    /// Finishes recording a migration: the given one, or else the one whose source
     /// this start has retired.
     RecordMigration(Option<Box<Record>>),
     /// The permission to start empty holds for one start. It must not cover a later loss.
     RemoveStartEmpty,
-    /// Opens storage, which has redb recover these files, and starts the node. A live migration does
+    /// Here the caller opens storage and starts the node; redb recovers these files. A live migration does
     /// the remaining steps while the node serves.
     Serve(Vec<OwnRedbFile>),
 }
@@ -123,11 +123,11 @@ pub(crate) enum StartWarning {
     LogMissing,
     /// The rows do not match their checksum. The node starts, to be repaired.
     CorruptRows,
-    /// A legacy program has or may have overwritten so many keys that had a ttl.
+    /// The number of keys with a TTL that a legacy program may have overwritten.
     TtlsEnded(usize),
     /// The legacy node had no cluster, and this node forms one.
     NeverFormed,
-    /// An empty member founds no cluster, because its machine shows that it had data.
+    /// An empty member does not bootstrap a cluster, because its machine shows that it had data.
     HadData(Box<HostEvidence>),
     /// The legacy node had no cluster, and this node waits for one.
     NeverReached,
@@ -148,7 +148,7 @@ pub(crate) enum Unchecked {
     HotJournal,
     /// A read has failed beside a running node, which proves nothing.
     BeingWritten,
-    /// All that needs the files at rest.
+    /// The checks that need a stopped node.
     InUse,
 }
 

@@ -1,4 +1,4 @@
-//! Every reason for which a start is refused, with its exit code. `messages` has the messages.
+//! Every reason for which a start is refused, with its exit code. `messages` has the text for the operator.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ pub(crate) enum PreflightError {
     // Which files hold the data.
     /// A row of the decision table.
     Files(StartRefusal, Box<Inventory>),
-    /// The same for SQLite in `state-host.redb`. These files have the names that it should get.
+    /// The same for SQLite in `state-machine.redb`. These files have the names that it should get.
     MisnamedDatabase(StartRefusal, Vec<PathBuf>),
     /// A legacy setting puts a file outside the data directory.
     FileElsewhere(NamedFile),

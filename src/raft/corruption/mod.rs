@@ -1,4 +1,4 @@
-//! Corruption of the state machine, from its finding to its end.
+//! Corruption of the state machine, from detection to repair.
 //!
 //! - `state` knows whether the node is corrupt. [`Fault`](crate::storage::Fault) decides which errors
 //!   of a backend make it so, and `scrubber` looks for corruption that no request has met.

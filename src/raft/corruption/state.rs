@@ -3,7 +3,7 @@
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | intact | an error that is corruption, or the record of an earlier start | repairing; no intact member if the node is alone |
+//! | intact | an error that indicates corruption, or the record of an earlier start | repairing; no intact member if the node is alone |
 //! | corrupt | an attempt at a repair fails | repairing, no intact member, or gave up |
 //! | corrupt | a copy replaces the file, or a scrub passes | intact, once it has applied what it had skipped |
 //!

@@ -169,7 +169,7 @@ pub(crate) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
 }
 
 /// Records that the original log of this data is missing. Every later start then fences the node for
-/// this `reason`, until a new cluster is founded on the data.
+/// this `reason`, until a new cluster is bootstrapped on the data.
 pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError> {
     Ok(log.set_meta(ORPHANED, reason.as_bytes())?)
 }

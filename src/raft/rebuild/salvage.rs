@@ -244,7 +244,7 @@ impl Salvage {
         publish(&temporary, &rows)
     }
 
-    /// No record of the corrupt file is copied. The entries that found the cluster supply what is left out.
+    /// No record of the corrupt file is copied. The entries that bootstrap the cluster supply what is left out.
     fn metadata(&self, survey: &Survey, log: &RepairLog) -> Result<Metadata, RecordError> {
         let position = survey.position;
         let committed = log

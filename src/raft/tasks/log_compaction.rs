@@ -153,7 +153,7 @@ pub(crate) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
     Ok(())
 }
 
-/// Purges the log up to index `bootstrapped`, where this cluster was founded on the data of another one.
+/// Purges the log up to index `bootstrapped`, where this cluster began on the data of another one.
 /// New members then get a snapshot instead of the old cluster's entries. Those entries contain old
 /// memberships. If one of them names a new member as the only voter, that member would make itself
 /// the leader and accept writes.

@@ -1,4 +1,4 @@
-//! A snapshot that was corrupt on its way, or at its sender.
+//! A snapshot that was corrupted in transit, or at its sender.
 
 use std::fs::File;
 

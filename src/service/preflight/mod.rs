@@ -3,6 +3,7 @@
 //!
 //! A start leaves the dry run out, because its steps make the same checks before their own first
 //! change, and the data would be read twice. But once there is a preflight error, it looks for all others.
+//! An offline start also makes the dry run before it renames or removes a legacy file.
 //!
 //! - `dry_run` prints the result, and `dry_run_result` returns it.
 //! - `check_config` checks and prints only the configuration.
@@ -38,8 +39,8 @@ use crate::raft::{self, StartError};
 use crate::storage::log;
 use crate::telemetry::Chain;
 
-/// Returns the plan, and its errors. Those that concern the data come first, then those
-/// that only a person can remove.
+/// Returns the plan, and its errors. Temporary failures come first, then errors in the data, then the
+/// others, and I/O errors last.
 pub(super) fn run(
     loaded: &LoadedConfig,
     caller: PlanCaller,

@@ -238,7 +238,7 @@ const SUPPORTED: &str = "file of a supported version";
 const REDB_FILE: &str = "redb file";
 
 impl SourceError {
-    /// Corruption of a state machine of either engine, which `defect` describes.
+    /// Corruption of a state machine of either backend, which `defect` describes.
     pub(crate) fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
         Self::SqliteDamaged {
             path: path.to_owned(),

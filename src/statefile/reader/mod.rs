@@ -163,7 +163,7 @@ impl LockedSource {
         &self.file
     }
 
-    /// Opens the engine. Of an intact redb file, closed or not, it reads only the list of tables.
+    /// Opens the reader. Of an intact redb file, closed or not, it reads only the list of tables.
     ///
     /// # Errors
     /// When it cannot be read, is corrupt, is no file of Aspen, or a stop was requested.

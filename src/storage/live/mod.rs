@@ -3,7 +3,7 @@
 //!
 //! 1. The copy gets the entries since the source's last one from the Raft log, by the ordinary
 //!    `apply`. Nothing is taken from the layers, so the two sides check each other.
-//! 2. Between two batches, the copy gets the last entries. If both sides have the same `catch_up`, the
+//! 2. Between two batches, the copy gets the last entries. If both sides have the same `AppliedCounts`, the
 //!    copy takes over: the switch.
 //!
 //! Invariants: until the switch, `persist` returns nothing, so the log keeps every entry. Locks are

@@ -99,7 +99,7 @@ impl RowSurvey {
         self.rows > 0 && self.origin.is_none()
     }
 
-    /// The error is the doubt and its remedy, as the rest of a sentence about the file.
+    /// The error is the ambiguity and its remedy, as the rest of a sentence about the file.
     pub(super) fn verdict(&self) -> Result<ImportVerdict, String> {
         let (name, note) = match self.origin {
             Some(ImportFormat::Etcd) => ("etcd", "decoding the keys and values of etcd"),

@@ -71,7 +71,7 @@ pub(crate) struct JoinOptions {
     consent: ConsentOptions,
 }
 
-/// `--remote` puts the result into a command line.
+/// `--via` puts the result into a command line.
 fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
     let id = words::bare(text.trim_end_matches([':', '.']));
     if id.is_empty() || !id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {

@@ -1,4 +1,4 @@
-//! `aspenctl join --remote`. It works on the members that the cluster has, and on the new lines of the file.
+//! `aspenctl join --via`. It works on the members that the cluster has, and on the new lines of the file.
 
 use std::collections::BTreeSet;
 

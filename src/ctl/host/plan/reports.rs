@@ -1,4 +1,4 @@
-//! What the commands with `--remote` share: each makes a dry run on every member, and turns their reports into
+//! What the commands with `--via` share: each makes a dry run on every member, and turns their reports into
 //! a plan whose steps run the same command there.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::ctl::host::cluster::with_port;
 use crate::ctl::host::plan::{FactSheet, Plan};
 use crate::ctl::host::steps::ClusterStep;
 
-/// All that a member says after a failure. The command with `--remote` has the advice for the cluster.
+/// All that a member says after a failure. The command with `--via` has the advice for the cluster.
 pub(in crate::ctl::host) const MEMBER_FAILURE: &str = "No write is lost.";
 
 /// The members whose report has what `is_wanted` accepts.
@@ -109,7 +109,7 @@ pub(in crate::ctl::host) fn summary(headline: &str, file: &ClusterFile) -> FactS
     sheet
 }
 
-/// The arguments of `upgrade --remote` on each member.
+/// The arguments of `upgrade --via` on each member.
 pub(in crate::ctl::host) fn upgrade_arguments(is_live: bool) -> &'static str {
     if is_live {
         "upgrade --cluster - --with-others --live"

@@ -1,4 +1,4 @@
-//! The rollback of a cluster with `--remote`. All members run the ordinary rollback at the same time, and pass
+//! The rollback of a cluster with `--via`. All members run the ordinary rollback at the same time, and pass
 //! the data among themselves.
 //!
 //! They pause before they put the new files in place, until all have them. Up to then, a failure of one
@@ -225,7 +225,7 @@ fn undo(remotes: &RemoteHosts) -> Result<Vec<Step>, CtlError> {
     Ok(steps)
 }
 
-/// No part has an undo: the command with `--remote` decides for all members.
+/// No part has an undo: the command with `--via` decides for all members.
 pub(super) fn plan_of_part(
     part: RollbackPart,
     record: &UpgradeRecord,

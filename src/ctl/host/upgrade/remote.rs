@@ -1,4 +1,4 @@
-//! The plan of `aspenctl upgrade --remote`.
+//! The plan of `aspenctl upgrade --via`.
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@
 //! does not hold beside the files of a legacy node: all members may have the same wrong directory.
 //! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
 //!
-//! The signs are files near the directory (`prior_data`), and what the machine shows (`host_evidence`).
+//! The evidence is files near the directory (`prior_data`), and what the machine shows (`host_evidence`).
 //! With the latter, an empty member only waits for a leader: a majority of members whose disks are not
 //! mounted would otherwise found an empty cluster.
 

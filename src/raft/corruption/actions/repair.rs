@@ -12,7 +12,7 @@
 //! A file that a scrub has found intact needs only step 5. A crash is safe at any point: the log reaches
 //! back to either file, and the next start scrubs.
 //!
-//! Each copy loads an intact member. So one that has arrived is kept while the obstacle is on this node,
+//! Each copy loads an intact member. So one that has arrived is kept while the problem is on this node,
 //! and no more than [`MAX_COPIES`] are fetched in a day.
 
 use std::collections::VecDeque;

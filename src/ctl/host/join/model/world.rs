@@ -148,7 +148,7 @@ impl World {
         self.record_members();
     }
 
-    /// `aspenctl members add` on the machine `asked`, for the removed member that runs on `host`. Returns
+    /// `aspenctl members add` on the machine `asked`, for the removed member that runs on `machine`. Returns
     /// whether that is a member again.
     pub(super) fn add_removed_member(&mut self, machine: usize, asked: usize) -> bool {
         let (new, own) = (&self.machines[machine], &self.machines[asked]);
