@@ -208,7 +208,7 @@ impl LoadedConfig {
     }
 
     /// Whether a key is set that only a node with peers needs, even to its default value.
-    pub(crate) fn provides_for_peers(&self) -> bool {
+    pub(crate) fn has_peer_settings(&self) -> bool {
         let cluster = &self.settings.cluster;
         cluster.protection().is_some()
             || !cluster.initial_members.is_empty()

@@ -297,7 +297,7 @@ impl<'a> Executor<'a> {
     }
 
     /// The result of the steps before a node serves, in either mode.
-    pub(crate) fn into_begun(mut self) -> Begun {
+    pub(crate) fn into_storage_to_open(mut self) -> Begun {
         match self.source.take() {
             Some(source) => Begun::Live(source.into()),
             None => Begun::Prepared(self.into_prepared().into()),

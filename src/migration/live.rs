@@ -38,7 +38,7 @@ pub fn begin(
     let mut executor = Executor::new(locked.dir(), options, control);
     executor.log_keep = log_keep;
     executor.execute(plan.before_serving())?;
-    Ok(executor.into_begun())
+    Ok(executor.into_storage_to_open())
 }
 
 /// Does all steps that [`begin`] has left out. The copy has what the source has, and no later write.

@@ -155,7 +155,7 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         disk: None,
         http: None,
         api_protection: None,
-        expects_peers: loaded.provides_for_peers(),
+        expects_peers: loaded.has_peer_settings(),
         waits_for_leader: false,
     }
 }
@@ -167,7 +167,7 @@ fn migration_options(loaded: &LoadedConfig) -> MigrationOptions {
         backup: settings.migration.backup,
         keep_backups: settings.migration.keep_backups,
         verify: settings.migration.verify,
-        config_file: check_manual_start::file_that_names_own_data(loaded).map(Path::to_owned),
+        config_file: check_manual_start::config_file_to_rewrite(loaded).map(Path::to_owned),
         program: PROGRAM.to_owned(),
     }
 }

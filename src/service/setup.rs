@@ -37,7 +37,7 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
         check_config::run(&loaded, certificate_warnings)?;
         return Ok(Setup::CheckPassed);
     }
-    check_manual_start::require_data_of_service(&loaded)?;
+    check_manual_start::ensure_service_data_dir(&loaded)?;
     if arguments.dry_run {
         watchdog.end();
         dry_run::run(&loaded)?;

@@ -112,12 +112,12 @@ impl Lifecycle {
         locked: &LockedDir,
         files: ReadyToOpen,
     ) -> Result<OpenStorage, NodeError> {
-        self.fill_app_state(&files.begun);
+        self.fill_app_state(&files.to_open);
         self.watchdog.step("open");
         let dir = locked.dir().clone();
         let pool_size = self.settings().cluster.sqlite.pool_size;
         let opening = blocking(move || open_state_machine(files, &dir, pool_size));
-        let opened = unless_disk_full(locked.dir(), opening).await?;
+        let opened = fail_if_disk_full(locked.dir(), opening).await?;
         let storage = opened.map_err(|_| NodeError::Bug)??;
 
         events::storage_initialized(storage.backend);
@@ -136,8 +136,8 @@ impl Lifecycle {
     }
 
     /// Gives the API what it reports about the last migration and about the members.
-    fn fill_app_state(&self, begun: &Begun) {
-        if let Begun::Prepared(prepared) = begun
+    fn fill_app_state(&self, to_open: &Begun) {
+        if let Begun::Prepared(prepared) = to_open
             && let Some(record) = &prepared.record
         {
             self.app_state.set_migration(record.clone());
@@ -166,13 +166,13 @@ impl Lifecycle {
         options.api_protection = Some(self.configuration.api_protection.subscribe());
         options.waits_for_leader = storage.waits_for_leader;
         let state_machine = Arc::clone(&storage.state_machine);
-        let starting = self.replay_log(locked.dir(), state_machine, options, signals);
-        unless_disk_full(locked.dir(), starting).await?
+        let starting = self.start_raft_node(locked.dir(), state_machine, options, signals);
+        fail_if_disk_full(locked.dir(), starting).await?
     }
 
     /// Starts the Raft node, and reports the progress of its replay. Closes the state machine if the
     /// node does not start.
-    async fn replay_log(
+    async fn start_raft_node(
         &self,
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
@@ -248,7 +248,7 @@ fn open_state_machine(
     pool_size: u32,
 ) -> Result<OpenStorage, StorageError> {
     let mut live_backend = None;
-    let state_machine: Arc<dyn StateMachine> = match files.begun {
+    let state_machine: Arc<dyn StateMachine> = match files.to_open {
         Begun::Prepared(prepared) => storage::open(&prepared, pool_size)?,
         Begun::Live(source) => {
             let backend = Arc::new(LiveEngine::open(*source, dir, pool_size)?);
@@ -266,7 +266,10 @@ fn open_state_machine(
 
 /// Runs a step that uses SQLite's mapped file. A write to that file cannot fail, and waits for space
 /// instead; but no client is served yet, so the node has no reason to wait.
-async fn unless_disk_full<T>(dir: &DataDir, step: impl Future<Output = T>) -> Result<T, NodeError> {
+async fn fail_if_disk_full<T>(
+    dir: &DataDir,
+    step: impl Future<Output = T>,
+) -> Result<T, NodeError> {
     let mut step = std::pin::pin!(step);
     loop {
         if let Ok(done) = tokio::time::timeout(disk_reserve::POLL_INTERVAL, &mut step).await {

@@ -45,7 +45,7 @@ pub(super) struct MigrationTask<'a> {
 
 /// Data files that storage may open, and what the plan has decided about the node.
 pub(super) struct ReadyToOpen {
-    pub(super) begun: Begun,
+    pub(super) to_open: Begun,
     pub(super) waits_for_leader: bool,
     /// Set if the node starts empty although data was found elsewhere.
     empty_start: Option<EmptyStart>,
@@ -81,10 +81,10 @@ impl MigrationTask<'_> {
         let mut executor = Executor::new(dir, &options, &self.control);
         executor.log_keep = settings.raft.log_keep;
         executor.execute(plan.before_serving())?;
-        let begun = executor.into_begun();
+        let to_open = executor.into_storage_to_open();
 
         log_initial_state(&plan.initial_state, dir.path(), may_start_empty);
-        let migrates = match &begun {
+        let migrates = match &to_open {
             Begun::Prepared(prepared) => prepared.migrated_now,
             Begun::Live(_) => true,
         };
@@ -105,7 +105,7 @@ impl MigrationTask<'_> {
             _ => None,
         };
         Ok(ReadyToOpen {
-            begun,
+            to_open,
             waits_for_leader: plan.waits_for_leader,
             empty_start,
         })
@@ -165,7 +165,7 @@ impl Lifecycle {
                 if let Some(start) = files.empty_start.take() {
                     self.app_state.set_empty_start(start);
                 }
-                if let Begun::Prepared(prepared) = &files.begun {
+                if let Begun::Prepared(prepared) = &files.to_open {
                     reporter.completed(prepared);
                 }
                 // A stop that came too late to stop the migration still stops the node.

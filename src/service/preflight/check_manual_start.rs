@@ -13,7 +13,7 @@ use crate::service::error::NodeError;
 
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.
-pub(in crate::service) fn require_data_of_service(loaded: &LoadedConfig) -> Result<(), NodeError> {
+pub(in crate::service) fn ensure_service_data_dir(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let service = loaded.file.as_deref().and_then(service_that_uses);
     let is_explicit = loaded.origin("node.data_dir") != Origin::Default.to_string();
     let Some((unit, data)) = service else {
@@ -32,7 +32,7 @@ pub(in crate::service) fn require_data_of_service(loaded: &LoadedConfig) -> Resu
 
 /// The configuration file, unless it names other data than this node's: a trial run on a copy must
 /// not switch the backend of the original.
-pub(in crate::service) fn file_that_names_own_data(loaded: &LoadedConfig) -> Option<&Path> {
+pub(in crate::service) fn config_file_to_rewrite(loaded: &LoadedConfig) -> Option<&Path> {
     let file = loaded.regular_file()?;
     let is_own = |dir: &Path| durable::is_same_dir(dir, &loaded.settings.node.data_dir);
     let mut may_name = Vec::new();

@@ -178,7 +178,7 @@ fn id_of(dir: &Path) -> Option<(u64, u64)> {
 /// Where the node listens.
 fn addresses_of(loaded: &LoadedConfig) -> Vec<SocketAddr> {
     let mut addresses = vec![loaded.settings.http.listen];
-    if loaded.provides_for_peers() {
+    if loaded.has_peer_settings() {
         addresses.push(loaded.settings.cluster.peer_listen);
     }
     addresses
