@@ -109,10 +109,10 @@ impl<'a> Executor<'a> {
                         log.require_replaceable()?;
                     }
                 }
-                StartStep::UnshareDatabase => {
+                StartStep::BreakDatabaseHardLinks => {
                     break_database_hard_links(&dir.sqlite(), &self.control)?
                 }
-                StartStep::Unshare(path) => break_hard_link(path, &self.control)?,
+                StartStep::BreakHardLink(path) => break_hard_link(path, &self.control)?,
                 StartStep::EndTtls(keys) => end_ttls::end(&dir.sqlite(), keys)?,
                 StartStep::CreateEmpty(kind) => {
                     let path = state_machine_path(dir, *kind);
@@ -165,7 +165,7 @@ impl<'a> Executor<'a> {
         let (source, mut record, backup) = converted.publish(&files.target, false, &control)?;
 
         self.retire_source(source, original, backup, &mut record)?;
-        self.unshare_log()?;
+        self.break_log_hard_link()?;
         let record = rewrite_config_and_history(self.dir, record, self.options, &self.control);
 
         self.record = Some(record);
@@ -180,7 +180,7 @@ impl<'a> Executor<'a> {
         let converted = convert_view(&request, &SourceView::at(redb.commit), &self.control)?;
         let control = self.prepare_commit(&converted)?;
         converted.publish(&files.target, true, &control)?;
-        self.unshare_log()
+        self.break_log_hard_link()
     }
 
     /// The files of a conversion to `target`, and the space that the log and the catch-up need besides.
@@ -243,7 +243,7 @@ impl<'a> Executor<'a> {
 
     /// Keeps the node from writing to a Raft log that has another hard link, such as a backup. A live
     /// migration has done this before the node began to serve.
-    fn unshare_log(&self) -> Result<(), MigrationError> {
+    fn break_log_hard_link(&self) -> Result<(), MigrationError> {
         if self.is_serving {
             return Ok(());
         }

@@ -49,9 +49,9 @@ pub(crate) enum StartStep {
     /// Checks that the log can be replaced, unless a conversion checks both files together.
     RequireRoomForLog,
     /// Gives the SQLite state machine blocks of its own, if it has another hard link.
-    UnshareDatabase,
+    BreakDatabaseHardLinks,
     /// The same for a redb file.
-    Unshare(PathBuf),
+    BreakHardLink(PathBuf),
     /// Makes these keys permanent.
     EndTtls(Vec<String>),
     CreateEmpty(Kind),

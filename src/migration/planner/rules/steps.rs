@@ -31,7 +31,7 @@ pub(super) fn list(
             steps.push(StartStep::CheckLog(log));
             steps.extend([StartStep::RequireRoomForLog, StartStep::TakeOverLog]);
         }
-        steps.push(StartStep::Unshare(request.dir.raft_log()));
+        steps.push(StartStep::BreakHardLink(request.dir.raft_log()));
     } else {
         steps.push(StartStep::Announce(files.decision.clone()));
         steps.extend(prepare_storage(request.dir, files, contents, log));
@@ -102,7 +102,7 @@ fn prepare_storage(
     let earlier = files.inventory.record().cloned().map(Box::new);
     let mut steps = Vec::from_iter(log.map(StartStep::CheckLog));
     if files.database().is_some() {
-        steps.push(StartStep::UnshareDatabase);
+        steps.push(StartStep::BreakDatabaseHardLinks);
     }
     // Retiring the source may free the space that the log needs.
     if files.decision == Decision::FinishRetiring {
@@ -121,7 +121,9 @@ fn prepare_storage(
         Decision::UpgradeRedb => target = Some(Kind::Redb),
         Decision::FreshSqlite => steps.push(StartStep::CreateEmpty(Kind::Sqlite)),
         Decision::FreshRedb => steps.push(StartStep::CreateEmpty(Kind::Redb)),
-        Decision::OpenRedb { hard_linked: true } => steps.push(StartStep::Unshare(dir.redb())),
+        Decision::OpenRedb { hard_linked: true } => {
+            steps.push(StartStep::BreakHardLink(dir.redb()))
+        }
         _ => {}
     }
     if let Some(target) = target {
@@ -132,7 +134,7 @@ fn prepare_storage(
     if has_log {
         steps.push(StartStep::TakeOverLog);
     }
-    steps.push(StartStep::Unshare(dir.raft_log()));
+    steps.push(StartStep::BreakHardLink(dir.raft_log()));
     match files.decision {
         Decision::FinishRetiring => steps.push(StartStep::RecordMigration(None)),
         Decision::OpenSqlite if earlier.is_some() => {
