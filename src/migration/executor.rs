@@ -12,7 +12,7 @@ use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
 use super::history::{Record, RunInfo, Verified};
 use super::legacy::take_over_raft_log::{self, LegacyLog};
-use super::legacy::{end_ttls, file_names};
+use super::legacy::{clear_ttls, file_names};
 use super::original_file::Original;
 use super::planner::decide::plan::Decision;
 use super::planner::plan::{LogToTakeOver, RedbToConvert, StartStep};
@@ -113,7 +113,7 @@ impl<'a> Executor<'a> {
                     break_database_hard_links(&dir.sqlite(), &self.control)?
                 }
                 StartStep::BreakHardLink(path) => break_hard_link(path, &self.control)?,
-                StartStep::EndTtls(keys) => end_ttls::end(&dir.sqlite(), keys)?,
+                StartStep::ClearStaleTtls(keys) => clear_ttls::clear(&dir.sqlite(), keys)?,
                 StartStep::CreateEmpty(kind) => {
                     let path = state_machine_path(dir, *kind);
                     create_empty(&path, *kind)

@@ -1,7 +1,7 @@
 //! What is done for the legacy release's files, and for going back to that release.
 //! It uses `planner`, `convert` and `backup`.
 
-pub(super) mod end_ttls;
+pub(super) mod clear_ttls;
 pub(super) mod file_names;
 pub(crate) mod limits;
 mod read_raft_log;

@@ -53,7 +53,7 @@ pub(crate) enum StartStep {
     /// The same for a redb file.
     BreakHardLink(PathBuf),
     /// Makes these keys permanent.
-    EndTtls(Vec<String>),
+    ClearStaleTtls(Vec<String>),
     CreateEmpty(Kind),
     /// The whole migration of a redb state machine, or its upgrade to the current format of redb. It
     /// also takes over a log that was checked and not yet taken over.
@@ -124,7 +124,7 @@ pub(crate) enum StartWarning {
     /// The rows do not match their checksum. The node starts, to be repaired.
     CorruptRows,
     /// The number of keys with a TTL that a legacy program may have overwritten.
-    TtlsEnded(usize),
+    TtlsCleared(usize),
     /// The legacy node had no cluster, and this node forms one.
     NeverFormed,
     /// An empty member does not bootstrap a cluster, because its machine shows that it had data.

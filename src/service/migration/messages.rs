@@ -31,7 +31,7 @@ fn log_leftovers(paths: &[PathBuf], dir: &Path) {
 pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
     let (event, path, count) = match warning {
         StartWarning::TornCommit(path) => (events::TORN_COMMIT, Some(path.display()), None),
-        StartWarning::TtlsEnded(keys) => (events::TTLS_ENDED, None, Some(*keys)),
+        StartWarning::TtlsCleared(keys) => (events::TTLS_ENDED, None, Some(*keys)),
         StartWarning::NeverFormed => (events::LEGACY_NEVER_FORMED, None, None),
         StartWarning::NeverReached => (events::LEGACY_NEVER_REACHED, None, None),
         StartWarning::HadData(_) => (events::EMPTY_START, None, None),

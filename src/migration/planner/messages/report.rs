@@ -41,7 +41,9 @@ pub(crate) fn steps(
             StartStep::CheckLog(_) => {
                 pending_log = Some("back up the Raft log, and take it over".to_owned());
             }
-            StartStep::EndTtls(keys) => lines.push(format!("end the ttl of {}", count(keys.len()))),
+            StartStep::ClearStaleTtls(keys) => {
+                lines.push(format!("end the ttl of {}", count(keys.len())))
+            }
             StartStep::Convert(source) if source.target == Kind::Sqlite => {
                 let meanwhile = if plan.is_live() {
                     ", while it serves"
@@ -120,7 +122,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
             a single node needs"
                 .to_owned()
         }
-        StartWarning::TtlsEnded(keys) => ttls_ended(*keys),
+        StartWarning::TtlsCleared(keys) => ttls_ended(*keys),
         StartWarning::NeverFormed => format!(
             "The legacy node in {} was never a member of a cluster, so this node forms one of its \
              own and takes writes. If it should not, stop it and empty that directory. Then, \

@@ -67,7 +67,7 @@ fn plan_all(
         check_torn_commits(request.caller, &files, contents, plan)?;
         if !contents.stale_ttls.is_empty() {
             let count = contents.stale_ttls.len();
-            plan.warnings.push(StartWarning::TtlsEnded(count));
+            plan.warnings.push(StartWarning::TtlsCleared(count));
         }
     }
     if !files.inventory.orphans.is_empty() {

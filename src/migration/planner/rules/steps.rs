@@ -113,7 +113,7 @@ fn prepare_storage(
     }
     // Once the log is taken over, nothing shows that the legacy program has run.
     if !contents.stale_ttls.is_empty() && files.database().is_some() {
-        steps.push(StartStep::EndTtls(contents.stale_ttls.clone()));
+        steps.push(StartStep::ClearStaleTtls(contents.stale_ttls.clone()));
     }
     let mut target = None;
     match files.decision {

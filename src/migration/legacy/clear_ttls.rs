@@ -9,7 +9,7 @@ use crate::format::sqlite::{self, Access, OpenError};
 use crate::migration::MigrationError;
 
 /// Removes the ttls of `keys` from `database`, in one durable transaction.
-pub(in crate::migration) fn end(database: &Path, keys: &[String]) -> Result<(), MigrationError> {
+pub(in crate::migration) fn clear(database: &Path, keys: &[String]) -> Result<(), MigrationError> {
     let mut connection = sqlite::open(database, Access::Write)?;
     let mut remove = || {
         let transaction = connection.transaction()?;
