@@ -61,7 +61,7 @@ impl DryRun<'_> {
                 // The plan has better advice for a member that was set back.
                 Some(error) if error.is_set_back() => {}
                 Some(error @ MigrationError::Preflight(_)) if so_far.is_serving => {
-                    plan.warnings.push(StartWarning::WouldServe(error));
+                    plan.warnings.push(StartWarning::FailsWhileServing(error));
                 }
                 Some(error) => plan.refuse(error.into(), self.caller),
             }
@@ -73,7 +73,7 @@ impl DryRun<'_> {
         } else {
             // It would not serve.
             plan.warnings
-                .retain(|it| !matches!(it, StartWarning::WouldServe(_)));
+                .retain(|it| !matches!(it, StartWarning::FailsWhileServing(_)));
         }
     }
 
@@ -84,7 +84,7 @@ impl DryRun<'_> {
                 so_far.log_path = Some(log.path.clone());
                 let backup = self.options.backup;
                 let keep = self.log_keep;
-                so_far.log_bytes = if self.caller == PlanCaller::BesideNode {
+                so_far.log_bytes = if self.caller == PlanCaller::DryRunWhileRunning {
                     take_over_raft_log::needed_bytes_while_in_use(log, backup, keep, self.control)?
                 } else {
                     // A live start reads only the tail, and so does not depend on the rest.
@@ -92,7 +92,7 @@ impl DryRun<'_> {
                         .needed_bytes()
                 };
             }
-            StartStep::RequireRoomForLog => {
+            StartStep::CheckLogReplaceable => {
                 if let Some(path) = &so_far.log_path
                     && so_far.log_bytes > 0
                 {
@@ -119,7 +119,7 @@ impl DryRun<'_> {
         files.retired.extend(so_far.log_path.clone());
         let info = RunInfo::now(&self.options.program);
         files.extra_bytes = so_far.log_bytes;
-        if self.caller != PlanCaller::BesideNode {
+        if self.caller != PlanCaller::DryRunWhileRunning {
             let request = files.request(self.options, &info);
             survey_at(&request, source.commit, self.control)?;
             so_far.low_space =
@@ -149,7 +149,7 @@ impl DryRun<'_> {
     /// redb verifies all of a file that was not closed. In another file, the node meets corruption only
     /// when it reads that page.
     fn check_redb_files(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
-        if self.caller == PlanCaller::BesideNode {
+        if self.caller == PlanCaller::DryRunWhileRunning {
             return;
         }
         for file in files {
@@ -158,7 +158,8 @@ impl DryRun<'_> {
             match checked {
                 Ok(()) => {}
                 Err(error) if file.closed_cleanly => {
-                    plan.warnings.push(StartWarning::WouldServe(error.into()));
+                    plan.warnings
+                        .push(StartWarning::FailsWhileServing(error.into()));
                 }
                 Err(error) => plan.refuse(error.into(), self.caller),
             }

@@ -104,7 +104,7 @@ impl<'a> Executor<'a> {
                 StartStep::Announce(decision) => self.announce(decision),
                 StartStep::OpenSource(commit) => self.source = Some(self.open_source(*commit)?),
                 StartStep::CheckLog(log) => self.log = Some(self.check_log(log)?),
-                StartStep::RequireRoomForLog => {
+                StartStep::CheckLogReplaceable => {
                     if let Some(log) = &self.log {
                         log.require_replaceable()?;
                     }

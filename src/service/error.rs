@@ -76,7 +76,7 @@ pub(super) enum NodeError {
         path.display(),
         once_stopped(problems)
     )]
-    BesideNode {
+    DryRunWhileRunning {
         path: PathBuf,
         owner: String,
         problems: Vec<NodeError>,
@@ -151,7 +151,7 @@ impl NodeError {
             Self::Raft(error) => error.exit(),
             Self::Config(error) => error.exit(),
             Self::Multiple(all) => all.first().map_or(Exit::Software, Self::exit),
-            Self::BesideNode { .. } => Exit::TemporaryFailure,
+            Self::DryRunWhileRunning { .. } => Exit::TemporaryFailure,
             Self::ManualStart { .. } => Exit::Config,
             Self::Preflight(error) => error.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
@@ -163,7 +163,7 @@ impl NodeError {
     pub(super) fn has_lines_to_copy(&self) -> bool {
         match self {
             Self::Preflight(error) => error.text.contains("\n    "),
-            Self::BesideNode { problems, .. } => !problems.is_empty(),
+            Self::DryRunWhileRunning { problems, .. } => !problems.is_empty(),
             other => matches!(other, Self::Multiple(_) | Self::HiddenHome { .. }),
         }
     }
@@ -181,7 +181,9 @@ impl NodeError {
     /// The journal's `MESSAGE_ID` for this error.
     pub(super) fn message_id(&self) -> &'static str {
         match self {
-            Self::Lock(LockError::Held { .. }) | Self::BesideNode { .. } => events::DATA_DIR_LOCKED,
+            Self::Lock(LockError::Held { .. }) | Self::DryRunWhileRunning { .. } => {
+                events::DATA_DIR_LOCKED
+            }
             Self::Multiple(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
             Self::Preflight(error) => error.event,
             Self::Migration(error) => messages::event_of_failure(error),

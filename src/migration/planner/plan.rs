@@ -47,7 +47,7 @@ pub(crate) enum StartStep {
     /// Reads and checks the log that is to be taken over.
     CheckLog(LogToTakeOver),
     /// Checks that the log can be replaced, unless a conversion checks both files together.
-    RequireRoomForLog,
+    CheckLogReplaceable,
     /// Gives the SQLite state machine blocks of its own, if it has another hard link.
     BreakDatabaseHardLinks,
     /// The same for a redb file.
@@ -126,17 +126,17 @@ pub(crate) enum StartWarning {
     /// The number of keys with a TTL that a legacy program may have overwritten.
     TtlsCleared(usize),
     /// The legacy node had no cluster, and this node forms one.
-    NeverFormed,
+    LegacyNodeBootstraps,
     /// An empty member does not bootstrap a cluster, because its machine shows that it had data.
     HadData(Box<HostEvidence>),
     /// The legacy node had no cluster, and this node waits for one.
-    NeverReached,
+    LegacyNodeAwaitsCluster,
     /// These stored members are not in `cluster.initial_members`, and have no usable address.
     UnlistedMembers(Vec<u64>),
     /// SQLite's files without their database, beside a state machine in redb.
     CompanionsLeft(Vec<PathBuf>),
     /// A dry run has found what the node would meet only while it serves.
-    WouldServe(MigrationError),
+    FailsWhileServing(MigrationError),
     /// A dry run has found that the migration would leave less than the disk reserve free.
     LowSpace(String),
 }
@@ -155,7 +155,7 @@ pub(crate) enum Unchecked {
 impl StartPlan {
     /// Adds a preflight error, unless the node that runs beside the `caller` may have caused it.
     pub(crate) fn refuse(&mut self, error: PreflightError, caller: PlanCaller) {
-        if caller == PlanCaller::BesideNode && error.may_come_from_a_writer() {
+        if caller == PlanCaller::DryRunWhileRunning && error.may_come_from_a_writer() {
             self.note(Unchecked::BeingWritten);
         } else {
             self.errors.push(error);

@@ -28,7 +28,7 @@ pub(crate) enum PlanCaller {
     /// A dry run, or a start that fails anyway. No other process uses the directory.
     DryRun,
     /// The same while a node runs there. Its files may change while they are read.
-    BesideNode,
+    DryRunWhileRunning,
 }
 
 /// Reads the entries that only the write-ahead log of a Raft log has.

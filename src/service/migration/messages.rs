@@ -32,8 +32,8 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
     let (event, path, count) = match warning {
         StartWarning::TornCommit(path) => (events::TORN_COMMIT, Some(path.display()), None),
         StartWarning::TtlsCleared(keys) => (events::TTLS_ENDED, None, Some(*keys)),
-        StartWarning::NeverFormed => (events::LEGACY_NEVER_FORMED, None, None),
-        StartWarning::NeverReached => (events::LEGACY_NEVER_REACHED, None, None),
+        StartWarning::LegacyNodeBootstraps => (events::LEGACY_NEVER_FORMED, None, None),
+        StartWarning::LegacyNodeAwaitsCluster => (events::LEGACY_NEVER_REACHED, None, None),
         StartWarning::HadData(_) => (events::EMPTY_START, None, None),
         StartWarning::UnlistedMembers(_) => (events::MEMBERS_UNLISTED, None, None),
         StartWarning::CompanionsLeft(paths) => (events::COMPANIONS_LEFT, None, Some(paths.len())),
@@ -41,7 +41,7 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
         | StartWarning::LogMissing
         | StartWarning::CorruptRows
         | StartWarning::LowSpace(_)
-        | StartWarning::WouldServe(_) => {
+        | StartWarning::FailsWhileServing(_) => {
             return;
         }
     };

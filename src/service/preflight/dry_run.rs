@@ -71,7 +71,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         crate::telemetry::visible_lines(&lines.join("\n"))
     );
     if let Some(NodeError::Lock(LockError::Held { path, owner })) = errors.first() {
-        return Err(NodeError::BesideNode {
+        return Err(NodeError::DryRunWhileRunning {
             path: path.clone(),
             owner: owner.clone(),
             problems: errors.split_off(1),
@@ -106,7 +106,8 @@ pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) 
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     if let Err(held) = lock::require_unused(&dir) {
-        let (mut plan, mut errors) = super::run(loaded, PlanCaller::BesideNode, Arc::default());
+        let (mut plan, mut errors) =
+            super::run(loaded, PlanCaller::DryRunWhileRunning, Arc::default());
         errors.insert(0, held.into());
         plan.unchecked.push(Unchecked::InUse);
         return (plan, errors);

@@ -54,7 +54,7 @@ impl FileContents {
     ) -> Result<Self, PreflightError> {
         let log = files.inventory.log.as_ref().map(|_| files.log.as_path());
         // Beside a running node, the two files are read at different moments.
-        let is_still = request.caller != PlanCaller::BesideNode;
+        let is_still = request.caller != PlanCaller::DryRunWhileRunning;
         let node = request.node.as_ref().filter(|_| is_still);
         let mut reader = ContentsReader::open(files.state.as_deref(), log)?;
         if let Some(log) = reader.log.as_mut().filter(|_| node.is_some()) {

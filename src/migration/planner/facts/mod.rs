@@ -136,11 +136,11 @@ impl DirectoryFacts {
             });
         }
         if !has_state(dir, backend) {
-            let also_meant = also_meant(dir, config);
+            let candidate_data_dirs = candidate_data_dirs(dir, config);
             let dir = dir.absolute();
             facts.without_state = Some(MissingStateFacts {
                 has_log_wal: durable::exists(&names::raft_log_wal(&dir.raft_log())),
-                prior_data: PriorData::around(&dir, config.settings.node.id, &also_meant),
+                prior_data: PriorData::around(&dir, config.settings.node.id, &candidate_data_dirs),
                 sibling_dirs: PriorData::sibling_dirs(dir.path()),
                 dir,
             });
@@ -177,7 +177,7 @@ fn has_state(dir: &DataDir, backend: Backend) -> bool {
 }
 
 /// Other directories that the configuration may mean.
-fn also_meant(dir: &DataDir, config: &LoadedConfig) -> Vec<PathBuf> {
+fn candidate_data_dirs(dir: &DataDir, config: &LoadedConfig) -> Vec<PathBuf> {
     let mut dirs = legacy_default_dirs(config);
     // A relative path leads elsewhere if the node is not started in the directory of its file.
     if let Some(file) = &config.file {

@@ -54,9 +54,9 @@ pub(crate) struct StateFile {
 }
 
 impl PriorData {
-    /// Searches `dir`, two levels below it, the directory above it, and `also_meant`. `dir` must be
+    /// Searches `dir`, two levels below it, the directory above it, and `candidate_data_dirs`. `dir` must be
     /// absolute.
-    pub(crate) fn around(dir: &DataDir, node_id: u64, also_meant: &[PathBuf]) -> Self {
+    pub(crate) fn around(dir: &DataDir, node_id: u64, candidate_data_dirs: &[PathBuf]) -> Self {
         let own = dir.path();
         let mut files = entries(own);
         let in_use = [dir.sqlite(), dir.redb(), dir.raft_log()];
@@ -83,7 +83,7 @@ impl PriorData {
         let above = own.ancestors().skip(1).take(levels);
         dirs.extend(above.filter(|dir| !is_shared(dir)).map(Path::to_owned));
         dirs.extend(
-            also_meant
+            candidate_data_dirs
                 .iter()
                 .filter_map(|dir| std::path::absolute(dir).ok()),
         );

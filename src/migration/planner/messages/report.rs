@@ -123,13 +123,13 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
                 .to_owned()
         }
         StartWarning::TtlsCleared(keys) => ttls_ended(*keys),
-        StartWarning::NeverFormed => format!(
+        StartWarning::LegacyNodeBootstraps => format!(
             "The legacy node in {} was never a member of a cluster, so this node forms one of its \
              own and takes writes. If it should not, stop it and empty that directory. Then, \
              {WAYS_TO_A_CLUSTER}",
             dir.path().display()
         ),
-        StartWarning::NeverReached => format!(
+        StartWarning::LegacyNodeAwaitsCluster => format!(
             "The legacy node in {} never received an entry, but other nodes may count it as a \
              member. So this node waits for their leader, and takes no writes. Give it their \
              cluster.initial_members and its own cluster.peer_listen, and restart it: it then gets \
@@ -149,7 +149,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
             shell_quote::remove(paths)
         ),
         StartWarning::LowSpace(text) => text.clone(),
-        StartWarning::WouldServe(error) => {
+        StartWarning::FailsWhileServing(error) => {
             format!("the node would serve, but {}", corruption::explain(error))
         }
     }

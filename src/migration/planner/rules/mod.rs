@@ -56,7 +56,7 @@ fn plan_all(
         Ok(contents) => Some(contents),
         // The step that needs the file reports why it cannot be read.
         Err(_) if request.node.is_none() => None,
-        Err(error) if request.caller == PlanCaller::BesideNode => {
+        Err(error) if request.caller == PlanCaller::DryRunWhileRunning => {
             plan.refuse(error, request.caller);
             None
         }
@@ -131,7 +131,7 @@ fn check_torn_commits(
         torn.push(files.log.clone());
     }
     for path in torn {
-        if caller == PlanCaller::BesideNode {
+        if caller == PlanCaller::DryRunWhileRunning {
             plan.note(Unchecked::BeingWritten);
         } else if torn_commits::lose_nothing(files.state.is_some(), contents) {
             plan.warnings.push(StartWarning::TornCommit(path));

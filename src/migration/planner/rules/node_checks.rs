@@ -162,9 +162,9 @@ impl NodeChecks<'_> {
                 .push(PreflightError::NoDiscovery(setting.clone()));
         } else if has_legacy_files && self.node.id != FIRST_ID {
             plan.waits_for_leader = true;
-            plan.warnings.push(StartWarning::NeverReached);
+            plan.warnings.push(StartWarning::LegacyNodeAwaitsCluster);
         } else if self.files.has_legacy_log() {
-            plan.warnings.push(StartWarning::NeverFormed);
+            plan.warnings.push(StartWarning::LegacyNodeBootstraps);
         }
     }
 
@@ -204,7 +204,7 @@ impl NodeChecks<'_> {
                 plan.warnings.push(StartWarning::WritesLost(invalid_state));
             }
         }
-        if self.request.caller != PlanCaller::BesideNode
+        if self.request.caller != PlanCaller::DryRunWhileRunning
             && let Some(mismatch) = log.with_state.mismatch(files.backend)
         {
             plan.errors

@@ -29,7 +29,7 @@ pub(super) fn list(
         steps.push(StartStep::OpenSource(contents.state_commit));
         if let Some(log) = log {
             steps.push(StartStep::CheckLog(log));
-            steps.extend([StartStep::RequireRoomForLog, StartStep::TakeOverLog]);
+            steps.extend([StartStep::CheckLogReplaceable, StartStep::TakeOverLog]);
         }
         steps.push(StartStep::BreakHardLink(request.dir.raft_log()));
     } else {
@@ -109,7 +109,7 @@ fn prepare_storage(
         steps.extend(earlier.clone().map(StartStep::RetireSource));
     }
     if has_log && !files.converts() {
-        steps.push(StartStep::RequireRoomForLog);
+        steps.push(StartStep::CheckLogReplaceable);
     }
     // Once the log is taken over, nothing shows that the legacy program has run.
     if !contents.stale_ttls.is_empty() && files.database().is_some() {
