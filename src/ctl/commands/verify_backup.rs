@@ -221,7 +221,7 @@ pub(super) fn examine_received(
     }
     crate::fs::sqlite_vfs::install();
     let mut source = open(path)?;
-    source.sort_in(durable::parent(path));
+    source.set_sort_dir(durable::parent(path));
     source.sort();
     read_rows(source, path)
 }
@@ -252,7 +252,7 @@ pub(super) fn warn_of(path: &Path, view: &SourceView) {
 /// Like [`examine`], without advice in its errors.
 pub(crate) fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
     let mut source = open(path)?;
-    source.sort_in(durable::parent(path));
+    source.set_sort_dir(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
     read_rows(source, path)
 }

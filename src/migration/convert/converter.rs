@@ -61,7 +61,7 @@ impl<'a> Converter<'a> {
         let mut source = redb_open_progress::open(request.source, view.commit, control)
             .map_err(|error| normalize(error.into()))?;
         let original = Original::of(&source).map_err(|error| normalize(error.into()))?;
-        source.sort_in(durable::parent(request.target));
+        source.set_sort_dir(durable::parent(request.target));
         let mut converter = Self {
             request,
             view,
@@ -270,7 +270,7 @@ pub(super) fn write_copy(
     control: &Control<'_>,
 ) -> Result<(TemporaryFile, ReadSummary, RowSum), MigrationError> {
     loop {
-        if let Some(why) = source.left_to_engine() {
+        if let Some(why) = source.key_order_reason() {
             let source = source.path();
             let event = MigrationEvent::ReadInKeyOrder { source, why };
             control.observer.event(&event);

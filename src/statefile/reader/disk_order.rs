@@ -29,7 +29,7 @@ const COMPARED_ROWS: u64 = 100;
 #[derive(Debug, Default)]
 pub(super) enum Sorting {
     /// No sorting is needed: the source fits into memory, or has its rows nearly in key order. Also
-    /// the state of a source for which [`Source::sort_in`] was not called.
+    /// the state of a source for which [`Source::set_sort_dir`] was not called.
     #[default]
     Needless,
     /// The rows will be sorted in this directory when the source is checked.
@@ -42,7 +42,7 @@ pub(super) enum Sorting {
 
 impl Source {
     /// Makes the integrity check sort the rows in `dir`, if that makes reading faster.
-    pub(crate) fn sort_in(&mut self, dir: &Path) {
+    pub(crate) fn set_sort_dir(&mut self, dir: &Path) {
         let is_needless = match (&self.reader, &self.overlay) {
             (Reader::Sqlite(reader), _) => !reader.is_worth_sorting(),
             (_, overlay) => overlay.as_ref().is_none_or(Overlay::fits_into_memory),
@@ -92,7 +92,7 @@ impl Source {
     }
 
     /// Why the rows could not be sorted; `None` unless sorting was given up.
-    pub(crate) fn left_to_engine(&self) -> Option<&Unsortable> {
+    pub(crate) fn key_order_reason(&self) -> Option<&Unsortable> {
         match &self.sorting {
             Sorting::LeftToEngine(reason) => Some(reason),
             _ => None,

@@ -283,7 +283,7 @@ impl Source {
 
     /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
     /// holds no data that a copy would leave behind. Of a SQLite file, it checks the
-    /// structure and the running checksum, and ignores `role`. Also sorts the rows, if `sort_in` asked
+    /// structure and the running checksum, and ignores `role`. Also sorts the rows, if `set_sort_dir` asked
     /// for that.
     ///
     /// # Errors

@@ -363,7 +363,10 @@ fn a_file_with_a_huge_row_is_left_to_engine() {
     let rows = [("a".to_owned(), "1".repeat(17 << 20))];
     write_with!(redb2, &path, rows, 0);
     let source = sorted(&path).unwrap();
-    assert!(matches!(source.left_to_engine(), Some(Unsortable::LongRow)));
+    assert!(matches!(
+        source.key_order_reason(),
+        Some(Unsortable::LongRow)
+    ));
     assert!(scan(&source).unwrap() == rows);
 }
 
@@ -417,7 +420,10 @@ fn a_database_with_a_huge_row_before_others_is_left_to_engine() {
     database.execute_batch(&format!("{SCHEMA} {rows}")).unwrap();
     drop(database);
     let source = sorted(&path).unwrap();
-    assert!(matches!(source.left_to_engine(), Some(Unsortable::LongRow)));
+    assert!(matches!(
+        source.key_order_reason(),
+        Some(Unsortable::LongRow)
+    ));
 }
 
 #[test]
