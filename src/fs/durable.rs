@@ -122,7 +122,7 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     const SIGNAL_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
     static PASSED: AtomicU64 = AtomicU64::new(0);
     static PAUSED: AtomicBool = AtomicBool::new(false);
-    hold_point(operation, path);
+    test_pause_point(operation, path);
     let n = PASSED.fetch_add(1, Ordering::SeqCst) + 1;
     if let Some(trace) = std::env::var_os("ASPEN_TEST_CRASH_TRACE")
         && let Ok(mut file) = File::options().append(true).create(true).open(trace)
@@ -162,7 +162,7 @@ pub(super) fn crash_point(_operation: &str, _path: &Path) {}
 /// In a debug build, this thread waits here while the file `ASPEN_TEST_HOLD_FILE` names this point.
 /// The other threads run on. A file of the point's name beside it shows that the point is reached.
 #[allow(clippy::disallowed_methods)] // a test's own files
-pub(crate) fn hold_point(operation: &str, path: &Path) {
+pub(crate) fn test_pause_point(operation: &str, path: &Path) {
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("ASPEN_TEST_HOLD_FILE")
     {

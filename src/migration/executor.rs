@@ -187,7 +187,7 @@ impl<'a> Executor<'a> {
     fn conversion_files(&self, target: Kind) -> ConversionFiles {
         let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), target);
         if self.is_serving {
-            durable::hold_point("convert", &self.dir.redb());
+            durable::test_pause_point("convert", &self.dir.redb());
             // The catch-up may add as much to the copy as the changes take.
             let changes = durable::metadata(&self.dir.changes_path());
             files.extra_bytes = changes.map_or(0, |changes| changes.len());

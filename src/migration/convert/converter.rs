@@ -169,7 +169,7 @@ impl<'a> Converter<'a> {
         let request = self.request;
         let observer = self.control.observer;
         let is_requested = request.verify != Verified::None;
-        durable::hold_point("verify", &copy.temporary.path);
+        durable::test_pause_point("verify", &copy.temporary.path);
         let started = Instant::now();
         observer.work(Phase::Verify, 0, copy.read.rows_digest.rows);
         observer.event(&MigrationEvent::Verifying(is_requested));

@@ -158,7 +158,7 @@ impl LiveWorker {
             stop: &self.stop,
             progress: &|part| {
                 advance(part);
-                durable::hold_point("catch up", &self.locked.dir().sqlite());
+                durable::test_pause_point("catch up", &self.locked.dir().sqlite());
             },
         };
         self.backend.switch_to(copy, how)?;

@@ -172,7 +172,7 @@ impl SqliteView<'_> {
     /// The checks of a scrub, without its digests, which need the rows in key order.
     pub(super) fn check_rows_and_renew(&self) -> Result<(), StorageError> {
         let path = &self.database.path;
-        durable::hold_point("check rows", path);
+        durable::test_pause_point("check rows", path);
         let metadata = self.metadata()?;
         let checked = self
             .reader
