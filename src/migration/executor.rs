@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::backup::{self, Backup};
 use super::convert::{
-    Conversion, Converted, Converter, convert_view, redb_open_progress, rename_into_place,
+    Conversion, Converted, Converter, convert_with, redb_open_progress, rename_into_place,
 };
 use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
@@ -16,7 +16,7 @@ use super::legacy::{clear_ttls, file_names};
 use super::original_file::Original;
 use super::planner::decide::plan::Decision;
 use super::planner::plan::{LogToTakeOver, RedbToConvert, StartStep};
-use super::planner::standalone::SourceView;
+use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
 use crate::config::rewrite::records_migration;
@@ -151,9 +151,9 @@ impl<'a> Executor<'a> {
     fn migrate(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
         let files = self.conversion_files(Kind::Sqlite);
         let request = files.request(self.options, &self.info);
-        let view = SourceView::at(redb.commit);
+        let overrides = SourceOverrides::at(redb.commit);
 
-        let converter = Converter::open(&request, &view, &self.control)?;
+        let converter = Converter::open(&request, &overrides, &self.control)?;
         let converted = converter.back_up_during(|converter| {
             let copy = converter.copy()?;
             converter.verify(copy)
@@ -177,7 +177,7 @@ impl<'a> Executor<'a> {
     fn upgrade_redb(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
         let files = self.conversion_files(Kind::Redb);
         let request = files.request(self.options, &self.info);
-        let converted = convert_view(&request, &SourceView::at(redb.commit), &self.control)?;
+        let converted = convert_with(&request, &SourceOverrides::at(redb.commit), &self.control)?;
         let control = self.prepare_commit(&converted)?;
         converted.publish(&files.target, true, &control)?;
         self.break_log_hard_link()

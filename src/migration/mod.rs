@@ -52,7 +52,7 @@ use self::history::Record;
 use self::planner::messages;
 use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
 use self::planner::request::{PlanCaller, StartRequest};
-use self::planner::standalone::SourceView;
+use self::planner::standalone::SourceOverrides;
 use self::progress::{Control, MigrationEvent};
 use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::fs::durable;
@@ -206,7 +206,7 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
         Source::peek(&state, FileRole::StateMachine).and_then(|source| source.metadata());
     let log = LogToTakeOver {
         path: path.to_owned(),
-        commit: SourceView::of(&state).log_commit,
+        commit: SourceOverrides::of(&state).log_commit,
         state: metadata.unwrap_or_default().into(),
         is_tail_only: false,
     };

@@ -25,12 +25,12 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, convert_view, preflight, survey_at};
+use crate::migration::convert::{Conversion, convert_with, preflight, survey_at};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::planner::messages::report;
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;
@@ -169,24 +169,30 @@ fn convert_files(
         true => Vec::new(),
         false => lock_data_directories(source, target)?,
     };
-    let view = SourceView::of(source);
-    check_view(source, &view, !files_to_retire.is_empty(), output)?;
+    let overrides = SourceOverrides::of(source);
+    check_overrides(source, &overrides, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),
-        (false, true) => Ok((check_only(&request, &view, &control, output)?, Vec::new())),
-        (false, false) => Ok((convert_and_publish(&request, &view, &control)?, Vec::new())),
+        (false, true) => Ok((
+            check_only(&request, &overrides, &control, output)?,
+            Vec::new(),
+        )),
+        (false, false) => Ok((
+            convert_and_publish(&request, &overrides, &control)?,
+            Vec::new(),
+        )),
     }
 }
 
 /// Warns of what the Raft log says about `source`. Fails if the copy `is_for_its_node`, and that is a
 /// member which would refuse to start.
-fn check_view(
+fn check_overrides(
     source: &Path,
-    view: &SourceView,
+    overrides: &SourceOverrides,
     is_for_its_node: bool,
     output: &Output<'_>,
 ) -> Result<(), MigrationError> {
-    if let Some((invalid_state, log)) = &view.invalid_state {
+    if let Some((invalid_state, log)) = &overrides.invalid_state {
         if is_for_its_node && invalid_state.alone.is_none() {
             return Err(invalid_state.refusal(log));
         }
@@ -194,7 +200,7 @@ fn check_view(
             output.warn(&invalid_state.cause());
         }
     }
-    for warning in report::of_view(source, view) {
+    for warning in report::of_overrides(source, overrides) {
         output.warn(&warning);
     }
     Ok(())
@@ -220,11 +226,11 @@ fn other_backend(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolE
 /// another file has taken that name meanwhile.
 fn convert_and_publish(
     request: &Conversion<'_>,
-    view: &SourceView,
+    overrides: &SourceOverrides,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let target = request.target;
-    let converted = convert_view(request, view, control)?;
+    let converted = convert_with(request, overrides, control)?;
     let copy = converted.handle_of_copy()?;
     // If the sync of the directory fails, the file at `target` may be this run's own copy.
     let is_taken_by_other_file =
@@ -239,7 +245,7 @@ fn convert_and_publish(
 /// The dry run: finds the problems that would prevent the conversion, and writes nothing.
 fn check_only(
     request: &Conversion<'_>,
-    view: &SourceView,
+    overrides: &SourceOverrides,
     control: &Control<'_>,
     output: &Output<'_>,
 ) -> Result<Record, MigrationError> {
@@ -256,7 +262,7 @@ fn check_only(
         files_to_retire: &files_to_retire,
         ..*request
     };
-    let record = survey_at(&with_log, view.commit, control)?;
+    let record = survey_at(&with_log, overrides.commit, control)?;
     if let Some(warning) = preflight::warning_of_reserve(request.source, with_log.planned_writes())
     {
         output.warn(&warning);

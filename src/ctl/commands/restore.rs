@@ -32,11 +32,11 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::input::standard_stream;
-use crate::migration::convert::{Conversion, Converted, convert_view};
+use crate::migration::convert::{Conversion, Converted, convert_with};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
 use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
 use crate::migration::summary::DataSummary;
 use crate::os::own_unit;
@@ -227,9 +227,9 @@ fn copy_backup(
         run_info,
     };
     live::require_finished(request.source)?;
-    let view = SourceView::of(request.source);
-    verify_backup::warn_of(request.source, &view);
-    convert_view(&request, &view, control).map_err(verify_backup::advise_for_backup)
+    let overrides = SourceOverrides::of(request.source);
+    verify_backup::warn_of(request.source, &overrides);
+    convert_with(&request, &overrides, control).map_err(verify_backup::advise_for_backup)
 }
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes

@@ -21,7 +21,7 @@ use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
 use crate::migration::planner::messages::{corruption, report};
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 use crate::storage;
@@ -237,14 +237,14 @@ pub(crate) fn advise_for_backup(error: MigrationError) -> CtlError {
 /// Locks and opens the state machine `path`, at the commit at which a start would read it.
 pub(super) fn open(path: &Path) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::default())?;
-    let view = SourceView::at(SourceView::of(path).commit);
-    warn_of(path, &view);
-    locked.at(view.commit).open()
+    let overrides = SourceOverrides::at(SourceOverrides::of(path).commit);
+    warn_of(path, &overrides);
+    locked.at(overrides.commit).open()
 }
 
 /// Prints what the Raft log beside `path` says about it.
-pub(super) fn warn_of(path: &Path, view: &SourceView) {
-    for warning in report::of_view(path, view) {
+pub(super) fn warn_of(path: &Path, overrides: &SourceOverrides) {
+    for warning in report::of_overrides(path, overrides) {
         output::stderr_line(&format!("Warning: {warning}"));
     }
 }

@@ -18,7 +18,7 @@ use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::history::{self, Record, Seconds, Verified};
 use crate::migration::original_file::Original;
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
 use crate::os::threads::{self, SetOnDrop};
@@ -29,7 +29,7 @@ use crate::statefile::writer::{self, Expected, TargetError};
 /// A conversion whose source is open and locked, and has passed the preflight.
 pub(crate) struct Converter<'a> {
     request: &'a Conversion<'a>,
-    view: &'a SourceView,
+    overrides: &'a SourceOverrides,
     control: &'a Control<'a>,
     source: Source,
     original: Arc<Original>,
@@ -53,18 +53,18 @@ impl<'a> Converter<'a> {
     /// Opens the source read-only, under a shared lock, and runs the preflight.
     pub(crate) fn open(
         request: &'a Conversion<'a>,
-        view: &'a SourceView,
+        overrides: &'a SourceOverrides,
         control: &'a Control<'a>,
     ) -> Result<Self, MigrationError> {
         control.observer.event(&MigrationEvent::Opening);
         let normalize = |error: MigrationError| error.normalize(request.target, 0);
-        let mut source = redb_open_progress::open(request.source, view.commit, control)
+        let mut source = redb_open_progress::open(request.source, overrides.commit, control)
             .map_err(|error| normalize(error.into()))?;
         let original = Original::of(&source).map_err(|error| normalize(error.into()))?;
         source.set_sort_dir(durable::parent(request.target));
         let mut converter = Self {
             request,
-            view,
+            overrides,
             control,
             source,
             original: Arc::new(original),
@@ -218,14 +218,14 @@ impl<'a> Converter<'a> {
         Ok(())
     }
 
-    /// The source's metadata, with the corrections that the view asks for.
+    /// The source's metadata, with the overrides applied.
     fn metadata_for_copy(&self) -> Result<Metadata, SourceError> {
         let mut metadata = self.source.metadata()?;
-        for key in &self.view.stale_ttls {
+        for key in &self.overrides.stale_ttls {
             metadata.expiries.remove(key);
         }
         metadata
-            .rename_members(&self.view.renamed_members)
+            .rename_members(&self.overrides.renamed_members)
             .map_err(std::io::Error::other)
             .map_err(SourceError::read(self.request.source))?;
         Ok(metadata)

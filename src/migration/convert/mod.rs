@@ -27,7 +27,7 @@ use super::MigrationError;
 use super::backup::Backup;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::original_file::Original;
-use super::planner::standalone::SourceView;
+use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use crate::config::settings::BackupKind;
 use crate::format::{Kind, rfc3339};
@@ -179,16 +179,16 @@ pub fn convert(
     request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
-    convert_view(request, &SourceView::default(), control)
+    convert_with(request, &SourceOverrides::default(), control)
 }
 
-/// Like [`convert`], for this `view` of the source.
-pub(crate) fn convert_view(
+/// Like [`convert`], with `overrides` for what the source holds.
+pub(crate) fn convert_with(
     request: &Conversion<'_>,
-    view: &SourceView,
+    overrides: &SourceOverrides,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
-    Converter::open(request, view, control)?.back_up_during(|converter| {
+    Converter::open(request, overrides, control)?.back_up_during(|converter| {
         let copy = converter.copy()?;
         converter.verify(copy)
     })

@@ -15,7 +15,7 @@ use crate::statefile::reader::{CommitChoice, legacy_node_ids};
 
 /// What the Raft log beside a state machine says about it. The default is a file that is read as it is.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SourceView {
+pub(crate) struct SourceOverrides {
     pub(crate) commit: CommitChoice,
     pub(crate) log_commit: CommitChoice,
     /// See [`stale_ttls`](super::raft_log::stale_ttls).
@@ -26,7 +26,7 @@ pub(crate) struct SourceView {
     pub(crate) renamed_members: BTreeMap<u64, u64>,
 }
 
-impl SourceView {
+impl SourceOverrides {
     /// Reads a few records of `state` and of its log. Whoever reads `state` next reports any failure.
     pub(crate) fn of(state: &Path) -> Self {
         let dir = DataDir::new(durable::parent(state));
@@ -43,21 +43,21 @@ impl SourceView {
         let Ok(contents) = contents else {
             return Self::default();
         };
-        let mut view = Self::default();
+        let mut overrides = Self::default();
         if torn_commits::lose_nothing(true, &contents) {
-            view.commit = contents.state_commit;
-            view.log_commit = contents.log_commit();
+            overrides.commit = contents.state_commit;
+            overrides.log_commit = contents.log_commit();
         }
         // A backup is older than the log beside it.
         if is_among(state, &[dir.redb(), dir.sqlite()]) {
             let invalid_state = contents.log.and_then(|log| log.invalid_state);
-            view.invalid_state = invalid_state.map(|invalid_state| (invalid_state, log));
-            view.stale_ttls = contents.stale_ttls;
+            overrides.invalid_state = invalid_state.map(|invalid_state| (invalid_state, log));
+            overrides.stale_ttls = contents.stale_ttls;
         }
-        view
+        overrides
     }
 
-    /// A view of the given commit, and of all ttls.
+    /// Reads the given commit, and keeps all TTLs.
     pub(crate) fn at(commit: CommitChoice) -> Self {
         Self {
             commit,

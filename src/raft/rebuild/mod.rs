@@ -18,10 +18,10 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, Converted, convert_view};
+use crate::migration::convert::{Conversion, Converted, convert_with};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::planner::raft_log::stored_log::after;
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
 use crate::raft::corruption::state;
 use crate::statefile::reader::{FileRole, Source};
@@ -157,8 +157,8 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
         run_info: &RunInfo::now(PROGRAM),
     };
     let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());
-    let view = SourceView::at(commit.map_err(MigrationError::from)?);
-    Ok(convert_view(&request, &view, control)?)
+    let overrides = SourceOverrides::at(commit.map_err(MigrationError::from)?);
+    Ok(convert_with(&request, &overrides, control)?)
 }
 
 /// The write-ahead log goes first: SQLite would replay it into the next database of that name.

@@ -34,9 +34,9 @@ use crate::fs::durable::system_files;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, convert_view};
+use crate::migration::convert::{Conversion, convert_with};
 use crate::migration::history::{RunInfo, Verified};
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::summary::DataSummary;
@@ -97,18 +97,18 @@ fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let metadata = Source::open(source, Arc::default())?.metadata()?;
     let log = CheckedLog::beside(source, metadata.last_applied, &Control::new(&NoObserver))?;
-    write_legacy_files(dir, source, &SourceView::default(), &log)
+    write_legacy_files(dir, source, &SourceOverrides::default(), &log)
 }
 
 /// The entries that this member has not applied were never confirmed: see [`super::transfer::most_advanced`].
 pub(super) fn convert_for_members(dir: &DataDir, file: &ClusterFile) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let data = DataSummary::read(dir)?.ok_or(Refusal::NoData(dir.path().to_owned()))?;
-    let view = SourceView {
+    let overrides = SourceOverrides {
         renamed_members: legacy_ids(&data.membership, file),
-        ..SourceView::default()
+        ..SourceOverrides::default()
     };
-    write_legacy_files(dir, &data.state, &view, &CheckedLog::default())
+    write_legacy_files(dir, &data.state, &overrides, &CheckedLog::default())
 }
 
 /// For each member, the id of the legacy node on its machine. `file` is the one of the upgrade; a member
@@ -142,7 +142,7 @@ pub(super) fn empty_staging_dir(dir: &DataDir) -> Result<DataDir, CtlError> {
 fn write_legacy_files(
     dir: &DataDir,
     source: &Path,
-    view: &SourceView,
+    overrides: &SourceOverrides,
     log: &CheckedLog,
 ) -> Result<(), CtlError> {
     let new = empty_staging_dir(dir)?;
@@ -160,7 +160,7 @@ fn write_legacy_files(
         files_to_retire: &[],
         run_info: &RunInfo::now(PROGRAM),
     };
-    let published: Result<_, MigrationError> = convert_view(&request, view, &control)
+    let published: Result<_, MigrationError> = convert_with(&request, overrides, &control)
         .and_then(|converted| rollback_to_legacy::publish(converted, &target, log, &control));
     Ok(published.map(drop)?)
 }

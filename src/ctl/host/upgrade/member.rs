@@ -17,7 +17,7 @@ use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::summary::DataSummary;
 
 /// What a member reports to `--via`. One that has no legacy node reports at most its port.
@@ -76,7 +76,7 @@ pub(super) fn record(
         record.listen = listen_address(&with_port(&line.peer, port));
     }
     guess_ports(&mut file, &membership, id, port);
-    let invalid_state = data.and_then(|it| SourceView::of(&it.state).invalid_state);
+    let invalid_state = data.and_then(|it| SourceOverrides::of(&it.state).invalid_state);
     let has_lost_writes = invalid_state.is_some_and(|(it, _)| it.alone.is_none());
     let role = if voters_of(&membership).contains(&id) {
         Role::Voter

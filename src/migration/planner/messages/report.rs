@@ -11,7 +11,7 @@ use crate::migration::planner::decide::plan::Decision;
 use crate::migration::planner::plan::{
     InitialState, StartPlan, StartStep, StartWarning, Unchecked,
 };
-use crate::migration::planner::standalone::SourceView;
+use crate::migration::planner::standalone::SourceOverrides;
 use crate::statefile::reader::CommitChoice;
 
 /// One line for each step that an operator would notice. A migration is recorded in `config_file`.
@@ -155,10 +155,10 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
     }
 }
 
-/// The warnings of a tool that reads this `view` of the state machine `path`.
-pub(crate) fn of_view(path: &Path, view: &SourceView) -> Vec<String> {
+/// The warnings of a tool that reads the state machine `path` with `overrides`.
+pub(crate) fn of_overrides(path: &Path, overrides: &SourceOverrides) -> Vec<String> {
     let mut warnings = Vec::new();
-    if view.commit == CommitChoice::BeforeTorn {
+    if overrides.commit == CommitChoice::BeforeTorn {
         warnings.push(format!(
             "The last commit of {} is torn, as a stop during a write can leave it, so the commit \
              before it is read. Its writes are only in the Raft log: a node that has this log \
@@ -166,8 +166,8 @@ pub(crate) fn of_view(path: &Path, view: &SourceView) -> Vec<String> {
             path.display()
         ));
     }
-    if !view.stale_ttls.is_empty() {
-        warnings.push(ttls_ended(view.stale_ttls.len()));
+    if !overrides.stale_ttls.is_empty() {
+        warnings.push(ttls_ended(overrides.stale_ttls.len()));
     }
     warnings
 }
