@@ -164,8 +164,7 @@ pub(crate) async fn compute<T: Send + 'static>(
 
 type WorkerJob = Box<dyn FnOnce() + Send>;
 
-/// A thread that runs jobs in order. It ends when the last clone is dropped and the queue is empty.
-#[derive(Clone)]
+/// A thread that runs jobs in order. It ends when the `Worker` is dropped and the queue is empty.
 pub(crate) struct Worker {
     /// `None` on a current-thread runtime, where the caller runs each job itself.
     queue: Option<Sender<WorkerJob>>,
@@ -188,18 +187,6 @@ impl Worker {
         let (queue, jobs) = channel::<WorkerJob>();
         threads::start(name, move || jobs.into_iter().for_each(|job| job()))?;
         Ok(Self { queue: Some(queue) })
-    }
-
-    /// Whether jobs run beside their caller, so that they may wait for it.
-    pub(crate) fn has_thread(&self) -> bool {
-        self.queue.is_some()
-    }
-
-    /// Runs `work` after all earlier jobs, and does not wait for it. Drops it if there is no thread.
-    pub(crate) fn submit(&self, work: impl FnOnce() + Send + 'static) {
-        if let Some(queue) = &self.queue {
-            let _ = queue.send(Box::new(work));
-        }
     }
 
     /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `afterwards`,

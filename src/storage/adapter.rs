@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::backend::{BackendFile, BackendWal, ReadSnapshot, SpeculativeApply, StorageBackend};
+use super::backend::{BackendFile, BackendWal, ReadSnapshot, StorageBackend};
 use super::compaction::ReadLog;
 use super::digest::{Digesting, Scrub};
 use super::disk_reserve::{PageGauge, Pages};
@@ -87,10 +87,6 @@ impl<E: StorageBackend> StateMachine for E {
 
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         StorageBackend::apply_entries(self, entries)
-    }
-
-    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        StorageBackend::speculative(self)
     }
 
     fn finish_apply(&self) {

@@ -26,9 +26,6 @@ pub(super) trait StorageBackend: Send + Sync {
     }
     fn expiries(&self) -> Result<Expiries, StorageError>;
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
-    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        None
-    }
     /// Runs `work` on the data as it is now. The file is not replaced meanwhile.
     fn with_view<T>(
         &self,
@@ -41,20 +38,6 @@ pub(super) trait StorageBackend: Send + Sync {
     /// True once the backend is being closed.
     fn closing(&self) -> &Arc<AtomicBool>;
     fn close(&self) -> Result<(), StorageError>;
-}
-
-/// A backend that can run a transaction before it is known whether to commit it.
-pub trait SpeculativeApply {
-    /// Like `apply_entries`, but calls `may_commit` just before the commit. Reads go on while that
-    /// waits, and see nothing of the entries.
-    ///
-    /// # Errors
-    /// As `apply_entries`; [`StorageError::Closed`] after a rollback because `may_commit` returned false.
-    fn apply_if(
-        &self,
-        entries: &[Entry],
-        may_commit: &dyn Fn() -> bool,
-    ) -> Result<Vec<Effect>, StorageError>;
 }
 
 /// The file of a backend.

@@ -44,7 +44,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::apply::Effect;
-use self::backend::SpeculativeApply;
 pub(crate) use self::compaction::Follower;
 pub use self::compaction::ReadLog;
 pub use self::digest::Scrub;
@@ -229,12 +228,6 @@ pub trait StateMachine: Send + Sync {
     /// As `apply`.
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         Ok(self.apply(entries)?.into_iter().map(Effect::from).collect())
-    }
-
-    /// `None` if the backend cannot hold back a commit. Only for this crate. Does not access the disk.
-    #[doc(hidden)]
-    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        None
     }
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their

@@ -41,13 +41,12 @@ use crate::linearizability::faults::releases::{
 };
 use crate::linearizability::faults::{
     AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
-    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, MIGRATE_LIVE, PAUSE, RESTART,
-    SECOND_MEMBER, SLOW, SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
+    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, MIGRATE_LIVE, PAUSE, RESTART, SLOW,
+    SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::linearizability::namespaces::in_a_network_of_its_own;
 use crate::linearizability::run::{run, run_with};
 use crate::linearizability::testbed::Testbed;
-use crate::node::disk::speculative_apply;
 use common::paths::ctl_program;
 
 /// Room for a node and for what is written to it while a test runs.
@@ -72,21 +71,6 @@ fn watches_conditions_and_ttls_hold_under_kills_partitions_and_pauses() {
         MIGRATE_LIVE,
     ];
     run_with(testbed, &faults, Some(Default::default()));
-}
-
-#[test]
-fn a_single_node_that_applies_speculatively_stays_linearizable() {
-    let mut testbed = Testbed::new(&["sqlite"]);
-    let filter = speculative_apply::LOG_FILTER.to_owned();
-    *testbed.environment(1) = vec![("ASPEN_LOG__FILTER".to_owned(), filter)];
-    let testbed = testbed.up();
-    // The run removes the file.
-    let log = std::fs::File::open(testbed.log(1)).unwrap();
-    let faults = [KILL, PAUSE, SECOND_MEMBER, RESTART, KILL];
-    run_with(testbed, &faults, Some(Default::default()));
-    let speculated = speculative_apply::commits(&std::io::read_to_string(log).unwrap());
-    println!("{speculated} entries were applied speculatively");
-    assert!(speculated > 0);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! disks, full disks and locks.
 
 mod api;
-pub(crate) mod disk;
+mod disk;
 pub(crate) mod monitoring;
 mod process;
 pub(crate) mod start;

@@ -45,7 +45,6 @@ use super::store::digest_at_index::WholeRead;
 use super::store::expiry_timers::ExpiryTimers;
 use super::store::log_storage::LogStore;
 use super::store::outgoing_snapshots::SnapshotFiles;
-use super::store::speculative_apply::SYNC_WAIT;
 use super::store::state_machine::{Offered, RaftAdapter};
 use super::store::watch_history::WatchHistory;
 use super::tasks::compare_settings::SettingsComparison;
@@ -128,13 +127,11 @@ impl Node {
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
         let (condition, space) = watch_disk(dir, &*state_machine, &options).await?;
         let gate = WriteGate::new(options.id, &log, &state_machine, &condition, &space);
-        let mut store = LogStore::new(log.clone(), options.id);
+        let store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
         let (comparison, backup_reach) =
             integrity::load(dir, &state_machine, &condition, &opened).await?;
-        let mut adapter =
-            raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
-        adapter.enable_speculation(&mut store, SYNC_WAIT);
+        let adapter = raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let offered = Arc::clone(&adapter.offered);
         let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path()).into();
@@ -420,7 +417,6 @@ async fn raft_adapter(
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
         copy: dir.copy_path(),
-        speculator: None,
     })
 }
 

@@ -3,12 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use super::Node;
 use crate::raft::client::Confirmation;
 use crate::raft::store::watch_history::{HistoryFloor, WatchCursor};
-use crate::raft::timing::REQUEST_TIME;
 use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError, ServeError};
 
 /// "Nothing has changed" may be this much out of date.
@@ -57,11 +54,6 @@ impl Node {
         let history = Arc::clone(&self.0.context.history);
         if after.is_none_or(|after| after > history.span().1) {
             self.0.client.confirm_shared(Confirmation::Majority).await?;
-        }
-        if after == Some(history.span().1 + 1) {
-            // A read can see a speculatively applied entry that the read index still lacks. The
-            // history has that entry once this lock is free.
-            drop(timeout(REQUEST_TIME, self.0.offered.lock()).await);
         }
         let (floor, last) = history.span();
         if after.is_some_and(|after| after < floor) {

@@ -33,7 +33,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Barrier(watch::Sender<Vec<u64>>);
 
 /// Removes a barrier when it is dropped.
-pub(super) struct BarrierGuard {
+struct BarrierGuard {
     barrier: Arc<Barrier>,
     at: u64,
 }
@@ -49,7 +49,7 @@ impl Drop for BarrierGuard {
 }
 
 impl Barrier {
-    pub(super) fn raise(self: &Arc<Self>, at: u64) -> BarrierGuard {
+    fn raise(self: &Arc<Self>, at: u64) -> BarrierGuard {
         self.0.send_modify(|raised| raised.push(at));
         let barrier = Arc::clone(self);
         BarrierGuard { barrier, at }
@@ -58,11 +58,6 @@ impl Barrier {
     /// Whether the entry at `index` has to be the last of its transaction.
     pub(super) fn is_at(&self, index: u64) -> bool {
         self.0.borrow().contains(&index)
-    }
-
-    /// Whether the entry at `index` may be applied now.
-    pub(super) fn allows(&self, index: u64) -> bool {
-        self.0.borrow().iter().all(|at| index <= *at)
     }
 
     /// Returns when the entry at `index` may be applied.

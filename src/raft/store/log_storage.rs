@@ -18,7 +18,6 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 
 use futures_util::{Stream, stream};
 use openraft::alias::{LogIdOf, VoteOf};
@@ -28,7 +27,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
-use super::speculative_apply::Speculator;
 use crate::format::entry::{Entry, Vote};
 use crate::os::blocking_pool::blocking;
 use crate::raft::disk::vote_durability::Votes;
@@ -53,12 +51,11 @@ const SMALL_BYTES: u64 = 1 << 20;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     /// This node.
-    pub(super) id: u64,
+    id: u64,
     pub(crate) log: Log,
     durable: watch::Sender<Durable>,
     votes: Votes,
     pub(crate) floor: PurgeFloor,
-    pub(super) speculator: Option<Arc<Speculator>>,
 }
 
 /// The index after the last durable entry; `None` when the log has failed.
@@ -74,7 +71,6 @@ impl LogStore {
             durable,
             votes: Votes::default(),
             floor: PurgeFloor::default(),
-            speculator: None,
         }
     }
 
@@ -253,13 +249,7 @@ impl RaftLogStorage<Types> for LogStore {
         let entries: Vec<_> = entries.into_iter().map(to_entry).collect();
         let last = entries.last().map(|entry| entry.log_id.index);
         let durable = self.durable.clone();
-        let speculator = self.speculator.as_ref();
-        let prepared = speculator.and_then(|speculator| speculator.prepare(&entries));
-        let (speculation, gate) = prepared.unzip();
         let done = Box::new(move |result: io::Result<()>| {
-            if let Some(gate) = gate {
-                gate.decide(result.is_ok());
-            }
             match (&result, last) {
                 (Ok(()), Some(last)) => drop(durable.send_replace(Some(last + 1))),
                 (Ok(()), None) => {}
@@ -268,10 +258,6 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(result);
         });
         self.log.append(entries, done);
-        // The sync takes longer than the transaction, so it starts first.
-        if let Some(speculation) = speculation {
-            speculation.start();
-        }
         Ok(())
     }
 

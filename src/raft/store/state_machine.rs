@@ -11,8 +11,7 @@
 //! the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
-//! lock; see `apply_blocked`. Reads go on meanwhile. On a single node, that thread may begin before
-//! openraft asks; see `speculative_apply`.
+//! lock; see `apply_blocked`. Reads go on meanwhile.
 //!
 //! If corruption keeps an entry from being applied, it and all later ones are skipped, so that the node
 //! still votes and stores entries. A repair then applies them from the log.
@@ -30,13 +29,12 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
+use super::changes;
 use super::digest_at_index::Barrier;
 use super::expiry_timers::ExpiryTimers;
-use super::log_storage::{Durable, LogStore};
-use super::publish::publish;
+use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
-use super::speculative_apply::{Speculated, Speculator};
 use super::watch_history::WatchHistory;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
@@ -49,7 +47,7 @@ use crate::raft::types::{
 };
 use crate::storage::disk_reserve::{MIN_FLOOR_BYTES, SpaceRequest};
 use crate::storage::log::Log;
-use crate::storage::{Applied, StateMachine, StorageError, verify_snapshot};
+use crate::storage::{Applied, Effect, StateMachine, verify_snapshot};
 use crate::telemetry::counters;
 
 /// openraft's handle, with this node's types.
@@ -75,8 +73,8 @@ pub(crate) enum SnapshotData {
 
 pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, RaftMembership, SnapshotData>;
 
-/// The last entry that openraft has given to the state machine, applied or skipped, or that was
-/// applied speculatively. Whoever changes the state machine holds the lock.
+/// The last entry that openraft has given to the state machine, applied or skipped. Whoever changes
+/// the state machine holds the lock.
 pub(crate) type Offered = Arc<Mutex<Option<LogId>>>;
 
 /// The state machine as openraft sees it.
@@ -98,39 +96,9 @@ pub(crate) struct RaftAdapter {
     pub(crate) barrier: Arc<Barrier>,
     /// The temporary file into which a [`SnapshotData::Live`] is copied before it is installed.
     pub(crate) copy: PathBuf,
-    pub(crate) speculator: Option<Arc<Speculator>>,
 }
 
 impl RaftAdapter {
-    /// Lets appends to `store` begin transactions, which wait up to `sync_wait` for their sync.
-    pub(crate) fn enable_speculation(&mut self, store: &mut LogStore, sync_wait: Duration) {
-        if !self.worker.has_thread() {
-            return;
-        }
-        self.speculator = Some(Arc::new(Speculator {
-            node_id: store.id,
-            sync_wait,
-            log: self.log.clone(),
-            state_machine: Arc::clone(&self.state_machine),
-            condition: Arc::clone(&self.condition),
-            history: Arc::clone(&self.history),
-            timers: Arc::clone(&self.timers),
-            offered: Arc::clone(&self.offered),
-            barrier: Arc::clone(&self.barrier),
-            worker: self.worker.clone(),
-            pending: parking_lot::Mutex::default(),
-        }));
-        store.speculator.clone_from(&self.speculator);
-    }
-
-    /// openraft requires that a snapshot ends at an entry that it has asked to apply.
-    fn applied_for_raft(&self) -> Applied {
-        match &self.speculator {
-            Some(speculator) => speculator.applied_for_raft(),
-            None => self.state_machine.applied(),
-        }
-    }
-
     /// Runs `work` where blocking is allowed.
     async fn blocking<T: Send + 'static>(
         &self,
@@ -210,8 +178,7 @@ impl RaftAdapter {
                 bytes <= MIN_FLOOR_BYTES
             });
             let count = fitting.count().max(1);
-            self.apply_entries(entries.drain(..count).collect(), None)
-                .await?;
+            self.apply_entries(entries.drain(..count).collect()).await?;
             // If this fails, the write-ahead log only grows.
             let _ = self.blocking(|it, _| Ok(it.checkpoint_if_due())).await?;
         }
@@ -243,29 +210,12 @@ impl RaftAdapter {
         Ok(())
     }
 
-    async fn apply_batch(&mut self, mut batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
-        let mut first_error = None;
-        if let Some(speculator) = &self.speculator
-            && let Some((first, _)) = batch.first()
-        {
-            match speculator.finish(to_log_id(&first.log_id)).await? {
-                Speculated::Committed(outcome) => {
-                    if let (_, Some(responder)) = batch.remove(0) {
-                        responder.send(outcome);
-                    }
-                }
-                Speculated::NotApplied => {}
-                Speculated::Failed(error) => first_error = Some(error),
-            }
-        }
-        if batch.is_empty() {
-            return Ok(());
-        }
+    async fn apply_batch(&mut self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let (entries, responders): (Vec<Entry>, Vec<_>) = batch
             .into_iter()
             .map(|(entry, responder)| (to_entry(entry), responder))
             .unzip();
-        let outcomes = self.apply_entries(entries, first_error).await?;
+        let outcomes = self.apply_entries(entries).await?;
         let Some(outcomes) = outcomes else {
             self.unanswered.extend(responders.into_iter().flatten());
             return Ok(());
@@ -278,12 +228,8 @@ impl RaftAdapter {
         Ok(())
     }
 
-    /// `None` if the entries are skipped. `first_error` is the result of an attempt that was made already.
-    async fn apply_entries(
-        &mut self,
-        entries: Vec<Entry>,
-        mut first_error: Option<StorageError>,
-    ) -> io::Result<Option<Vec<Outcome>>> {
+    /// `None` if the entries are skipped.
+    async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Option<Vec<Outcome>>> {
         debug_assert!(
             entries.is_sorted_by(|a, b| a.log_id.index < b.log_id.index),
             "entries are applied in the order of the log"
@@ -315,11 +261,10 @@ impl RaftAdapter {
         let _under_way = condition.applying.begin();
         let applying = self.worker.run(
             move || {
-                let effects = condition.unless_corrupt(|| match first_error.take() {
-                    Some(error) => Err(error),
-                    None => machine.apply_entries(&entries),
-                });
-                (effects, entries)
+                (
+                    condition.unless_corrupt(|| machine.apply_entries(&entries)),
+                    entries,
+                )
             },
             move || machine_to_finish.finish_apply(),
         );
@@ -338,10 +283,27 @@ impl RaftAdapter {
             *offered,
             "a read sees each write before its client or a watcher hears of it"
         );
-        publish(&self.history, &self.timers, entries, &effects);
+        self.publish(entries, &effects);
         Ok(Some(
             effects.into_iter().map(|effect| effect.outcome).collect(),
         ))
+    }
+
+    /// Tells timers and watchers what applied entries have changed.
+    fn publish(&self, entries: Vec<Entry>, effects: &[Effect]) {
+        let Some(last) = entries.last().map(|last| last.log_id.index) else {
+            return;
+        };
+        let mut changes = Vec::with_capacity(entries.len());
+        let mut effect_log = self.history.effects.lock();
+        for (entry, effect) in entries.into_iter().zip(effects) {
+            effect_log.record(entry.log_id.index, effect);
+            if let Payload::Normal(request) = entry.payload {
+                changes::collect(&mut changes, entry.log_id.index, request, effect);
+            }
+        }
+        self.timers.record(&changes);
+        self.history.record(changes, last);
     }
 }
 
@@ -397,12 +359,14 @@ impl RaftStateMachine<Types> for RaftAdapter {
                 self.apply_batch(std::mem::take(&mut batch)).await?;
             }
         }
-        self.apply_batch(batch).await
+        match batch.is_empty() {
+            true => Ok(()),
+            false => self.apply_batch(batch).await,
+        }
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
-            applied: self.applied_for_raft(),
             state_machine: Arc::clone(&self.state_machine),
             condition: Arc::clone(&self.condition),
             floor: self.floor.clone(),
@@ -455,7 +419,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         // batches of entries, so a slow sync would delay writes.
         let meta = match self.condition.run.started.load(Ordering::Relaxed) {
             false => self.get_snapshot_builder().await.persist().await?,
-            true => meta_if_applied(&self.applied_for_raft())?,
+            true => meta_if_applied(&self.state_machine.applied())?,
         };
         Ok(meta.map(|meta| live_snapshot(meta, &self.state_machine)))
     }
@@ -464,8 +428,6 @@ impl RaftStateMachine<Types> for RaftAdapter {
 /// Makes the applied entries durable. It works in the blocking pool, so applying continues.
 #[derive(Clone)]
 pub(crate) struct Builder {
-    /// From before `persist`, which therefore covers it.
-    applied: Applied,
     state_machine: Arc<dyn StateMachine>,
     condition: Arc<ApplyCondition>,
     floor: PurgeFloor,
@@ -476,10 +438,12 @@ impl Builder {
     /// nothing was applied. Only the floor says how much of it is durable.
     async fn persist(self) -> io::Result<Option<RaftSnapshotMeta>> {
         let persisting = blocking(move || {
+            // Read this first, so that `persist` covers it.
+            let applied = self.state_machine.applied();
             let persist = || self.state_machine.persist();
             self.floor
                 .raise(self.condition.retry_while_blocked(persist)?);
-            meta_if_applied(&self.applied)
+            meta_if_applied(&applied)
         });
         persisting.await.map_err(io::Error::other)?
     }

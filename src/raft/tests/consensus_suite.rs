@@ -51,7 +51,6 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
             // The suite applies entries that are in no log.
             durable: watch::channel(Some(u64::MAX)).1,
             copy: dir.copy_path(),
-            speculator: None,
         };
         Ok((home, log, machine))
     }

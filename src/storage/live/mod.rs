@@ -21,7 +21,6 @@ use parking_lot::{Mutex, RwLock};
 
 use self::catch_up::{AppliedCounts, WriteThrottle};
 use self::layers::Layers;
-use super::backend::SpeculativeApply;
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::{
@@ -243,10 +242,6 @@ impl StateMachine for LiveEngine {
             Ok(outcomes)
         };
         self.either(on_layers, |sqlite| sqlite.apply_entries(entries))
-    }
-
-    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        self.sqlite().ok()?.speculative()
     }
 
     fn finish_apply(&self) {

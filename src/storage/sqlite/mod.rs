@@ -48,7 +48,6 @@ use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::{SqliteWriter, Statements, apply_rows};
 use super::apply::MetadataChange;
-use super::backend::SpeculativeApply;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::running_checksum::Correction;
@@ -164,7 +163,6 @@ impl SharedDatabase {
     fn write<T>(
         &self,
         work: impl Fn(&Connection) -> rusqlite::Result<T>,
-        may_commit: &dyn Fn() -> bool,
         then: impl FnOnce(&mut Applied),
     ) -> Result<T, StorageError> {
         assert_may_wait();
@@ -172,7 +170,7 @@ impl SharedDatabase {
             let writer = self.writer.lock();
             let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
             let last_applied = self.applied.read().last_applied;
-            let committed = open_writer.transaction(last_applied, &work, may_commit);
+            let committed = open_writer.transaction(last_applied, &work);
             let result = committed.map_err(|source| self.write_failed(source))??;
             debug_assert!(
                 open_writer.connection.is_autocommit(),
@@ -325,11 +323,15 @@ impl backend::StorageBackend for SqliteBackend {
     }
 
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
-        self.apply_if(entries, &|| true)
-    }
-
-    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
-        Some(self)
+        let database = &self.database;
+        let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
+            return Ok(Vec::new());
+        };
+        let records = metadata_change.records()?;
+        database.write(
+            |connection| apply_rows(connection, entries, &records),
+            |applied| metadata_change.update(applied),
+        )
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
@@ -358,25 +360,6 @@ impl backend::StorageBackend for SqliteBackend {
     fn close(&self) -> Result<(), StorageError> {
         let thread = self.checkpoint_thread.lock().take();
         self.database.close_and_join(thread)
-    }
-}
-
-impl SpeculativeApply for SqliteBackend {
-    fn apply_if(
-        &self,
-        entries: &[Entry],
-        may_commit: &dyn Fn() -> bool,
-    ) -> Result<Vec<Effect>, StorageError> {
-        let database = &self.database;
-        let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
-            return Ok(Vec::new());
-        };
-        let records = metadata_change.records()?;
-        database.write(
-            |connection| apply_rows(connection, entries, &records),
-            may_commit,
-            |applied| metadata_change.update(applied),
-        )
     }
 }
 
@@ -415,7 +398,7 @@ impl backend::BackendFile for SqliteBackend {
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
         let correct =
             |it: &Connection| running_checksum::correct(&mut Statements::prepare(it)?, correction);
-        self.database.write(correct, &|| true, |_| ())
+        self.database.write(correct, |_| ())
     }
 
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {

@@ -113,13 +113,12 @@ impl SqliteWriter {
 
     /// Does `work` in one transaction. `last_applied` is the last
     /// entry that was applied so far. The inner error means that another program has overwritten
-    /// the file, that corruption hides that entry, or that `may_commit` has refused. After any error, the
-    /// transaction has changed nothing, and the connection can be used again.
+    /// the file, or that corruption hides that entry. After any error, the transaction has changed
+    /// nothing, and the connection can be used again.
     pub(super) fn transaction<T>(
         &self,
         last_applied: Option<LogId>,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
-        may_commit: &dyn Fn() -> bool,
     ) -> rusqlite::Result<Result<T, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
@@ -131,9 +130,6 @@ impl SqliteWriter {
             self.expected.allow(count);
             let result = work(&self.connection)?;
             let pages = count_pages(&self.connection)?;
-            if !may_commit() {
-                return Ok(Err(StorageError::Closed));
-            }
             run("COMMIT")?;
             self.wal_monitor.record_database(pages);
             Ok(Ok(result))

@@ -360,17 +360,6 @@ pub(crate) const MEMBERS: Fault = Fault {
     },
 };
 
-/// A single node gets a learner, which becomes a voter and is removed again.
-pub(crate) const SECOND_MEMBER: Fault = Fault {
-    name: "second member",
-    inject: |testbed, rng| {
-        let second = testbed.add_voter();
-        std::thread::sleep(random_duration(rng));
-        testbed.remove_member(second);
-        testbed.forget(second);
-    },
-};
-
 /// A node loses its disk, and a new node replaces it.
 pub(crate) const LOST_DISK: Fault = Fault {
     name: "lost disk",

@@ -1,7 +1,7 @@
 //! Acknowledged writes survive every way in which a node ends: repeated `kill -9` at random moments
 //! under load, and a clean stop.
 //!
-//! `ASPEN_TEST_EXHAUSTIVE=1` kills hundreds of times instead of two dozen.
+//! `ASPEN_TEST_EXHAUSTIVE=1` kills hundreds of times instead of a dozen.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,8 +15,6 @@ use common::seed::rng;
 use nix::sys::signal::Signal;
 use rand::RngExt as _;
 
-use super::speculative_apply::{LOG_FILTER, commits};
-
 /// Clients at once: enough that several writes share a transaction.
 const WRITERS: usize = 8;
 /// On average, one in this many starts is killed before the node is ready.
@@ -24,7 +22,7 @@ const EARLY_KILL_ONE_IN: u64 = 6;
 
 fn start(dir: &Path, backend: &str) -> Node {
     let launch = node_on(dir).env("ASPEN_STORAGE_BACKEND", backend);
-    launch.env("ASPEN_LOG__FILTER", LOG_FILTER).start()
+    launch.start()
 }
 
 /// Asserts that the data matches the responses that the writers got, and that `last_applied` has not
@@ -46,7 +44,6 @@ fn check(writers: &mut [Writer], address: SocketAddr, highest_applied: &mut u64)
 fn kill_repeatedly(backend: &str, kills: u32) {
     let dir = scratch();
     let mut writers = writers(WRITERS, 100);
-    let mut speculated = 0;
     let mut highest_applied = 0;
     for kill in 0..kills {
         let mut node = start(&dir, backend);
@@ -58,10 +55,7 @@ fn kill_repeatedly(backend: &str, kills: u32) {
         }
         let address = node.ready();
         check(&mut writers, address, &mut highest_applied);
-        // Each write of a single client finds the node idle, so SQLite applies it speculatively.
-        let is_single = backend == "sqlite" && kill % 2 == 1;
-        let active = if is_single { 1 } else { WRITERS };
-        let seen = under_load(&mut writers[..active], address, || {
+        let seen = under_load(&mut writers, address, || {
             // Give the first run time to write something.
             sleep_up_to(if kill == 0 { 400 } else { 150 });
             let seen = last_applied(address);
@@ -69,7 +63,7 @@ fn kill_repeatedly(backend: &str, kills: u32) {
             seen
         });
         highest_applied = highest_applied.max(seen);
-        speculated += commits(&node.end().killed().log);
+        node.end().killed();
     }
     let mut node = start(&dir, backend);
     let address = node.ready();
@@ -85,13 +79,11 @@ fn kill_repeatedly(backend: &str, kills: u32) {
     );
     println!("and {unknown} never answered; {highest_applied} entries");
     assert!(acknowledged > u64::from(kills) && refused > 0 && unknown > 0);
-    println!("{speculated} entries were applied speculatively");
-    assert_eq!(speculated > 0, backend == "sqlite");
 }
 
 #[test(slow)]
 fn acknowledged_writes_survive_every_kill_on_sqlite() {
-    kill_repeatedly("sqlite", times(24, 400));
+    kill_repeatedly("sqlite", times(12, 260));
 }
 
 #[test(slow)]

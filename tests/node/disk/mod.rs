@@ -8,5 +8,4 @@ mod full_disk;
 mod hung_disk;
 mod little_memory;
 mod own_files;
-pub(crate) mod speculative_apply;
 mod sqlite_shell;
