@@ -191,11 +191,11 @@ mod tests {
             ),
             (
                 |all| (all[0].has_lost_writes, all[1].has_lost_writes) = (true, true),
-                "Some(NoSoundMajority",
+                "Some(NoIntactMajority",
             ),
             (
                 |all| (all[0].has_lost_writes, all[2].voters) = (true, [1, 3].into()),
-                "Some(NoSoundMajority",
+                "Some(NoIntactMajority",
             ),
             (
                 |all| (all[0].has_lost_writes, all[2].voters) = (true, [2, 3].into()),
