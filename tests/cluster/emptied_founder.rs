@@ -105,6 +105,15 @@ fn if_it_starts_first_it_is_fenced_once_the_others_call_and_can_be_kept_on_purpo
     assert_eq!(value(address, "key").as_deref(), Some("of the single node"));
 }
 
+/// A new cluster takes writes shortly before it agrees on its ID. Two members that lose one disk in
+/// that moment never agree, and only a cluster with an ID can fence a member.
+fn wait_for_cluster_id(address: SocketAddr) {
+    until(
+        || get(address, "/status"),
+        |status| status.json()["cluster_id"].is_string(),
+    );
+}
+
 /// Starts the initial member `id` on a configuration that records a migration.
 fn start_as_migrated(cluster: &Cluster, id: u64) -> (Node, SocketAddr) {
     let config = cluster.configure(id, &cluster.members());
@@ -136,6 +145,7 @@ fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
     let [(_first, address), (second, _)] = [1, 2].map(start);
     common::client::healthy(address);
     put(address, "key", "of the cluster");
+    wait_for_cluster_id(address);
 
     // Beside a cluster that knew it, an empty member says how it is replaced.
     second.stop().with(0);
@@ -154,6 +164,7 @@ fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
 /// Empties member 2, and starts it with `cluster.join = true`. Returns once its cluster has fenced it.
 fn rejoin_without_data(cluster: &mut Cluster) -> (Node, SocketAddr) {
     put(cluster.address(2), "key", "of the cluster");
+    wait_for_cluster_id(cluster.address(1));
     cluster.stop(2);
     std::fs::remove_dir_all(cluster.data(2)).unwrap();
     let launch = cluster.launch(2, &cluster.members());
