@@ -20,7 +20,7 @@ fn main() -> std::process::ExitCode {
     common::harness::run(&common::harness::Suites {
         first: &[
             "cluster",
-            "damage",
+            "corruption",
             "node",
             "linearizability",
             "systemd",
