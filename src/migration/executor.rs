@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::backup::{self, Backup};
 use super::convert::{
-    Conversion, Converted, Converter, convert_with, redb_open_progress, rename_into_place,
+    Conversion, Converted, Converter, convert_with, open_source, rename_into_place,
 };
 use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
@@ -285,7 +285,7 @@ impl<'a> Executor<'a> {
     fn open_source(&self, commit: CommitChoice) -> Result<LiveSource, MigrationError> {
         let redb = self.dir.redb();
         let role = FileRole::StateMachine;
-        let source = redb_open_progress::open_page_by_page(&redb, commit, role, &self.control);
+        let source = open_source::open_page_by_page(&redb, commit, role, &self.control);
         let source = source.map_err(|error| MigrationError::from(error).normalize(&redb, 0))?;
         let pairs = CheckedPairs::of(&source)?;
         // The log must not be taken over for a source that cannot be served.

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use super::preflight::{self, FreeSpace};
 use super::publish::{NewBackup, Unpublished, file_for_copy};
-use super::{Conversion, Converted, fail_on_problems, redb_open_progress};
+use super::{Conversion, Converted, fail_on_problems, open_source};
 use crate::format::Kind;
 use crate::format::checksum::RowSum;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
@@ -58,7 +58,7 @@ impl<'a> Converter<'a> {
     ) -> Result<Self, MigrationError> {
         control.observer.event(&MigrationEvent::Opening);
         let normalize = |error: MigrationError| error.normalize(request.target, 0);
-        let mut source = redb_open_progress::open(request.source, overrides.commit, control)
+        let mut source = open_source::open(request.source, overrides.commit, control)
             .map_err(|error| normalize(error.into()))?;
         let original = Original::of(&source).map_err(|error| normalize(error.into()))?;
         source.set_sort_dir(durable::parent(request.target));
@@ -196,7 +196,7 @@ impl<'a> Converter<'a> {
         let (space, mut problems) = preflight::check(&self.source, planned)?;
         if space == FreeSpace::Tight || !problems.is_empty() {
             let started = Instant::now();
-            redb_open_progress::check(&mut self.source, FileRole::StateMachine, self.control)?;
+            open_source::check(&mut self.source, FileRole::StateMachine, self.control)?;
             problems.extend(preflight::check_rows(&mut self.source, planned)?);
             self.seconds.check = started.elapsed().as_secs_f64();
             self.is_source_checked = true;
@@ -209,7 +209,7 @@ impl<'a> Converter<'a> {
     fn check_source(&mut self) -> Result<(), MigrationError> {
         let source = &mut self.source;
         let started = Instant::now();
-        redb_open_progress::check_before_copy(source, self.control)?;
+        open_source::check_before_copy(source, self.control)?;
         self.seconds.check = started.elapsed().as_secs_f64();
         if self.request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES) {
             let planned = self.request.planned_writes();

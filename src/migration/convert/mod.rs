@@ -4,15 +4,15 @@
 //! - `converter`: the steps up to a durable copy: open, back up, copy, verify.
 //! - `publish`: the rename of the copy, which is the commit point.
 //! - [`preflight`]: checks space, permissions, file systems and the size of rows.
-//! - `redb_open_progress`: opens and checks a source, and reports the progress.
+//! - `open_source`: opens and checks a source, and reports the progress.
 //!
 //! Any step may fail safely. Until [`Converted::publish`] renames the copy, a failure removes every
 //! file that this run made. Only a backup stays, if the source has changed or lost its name.
 
 mod converter;
+pub(crate) mod open_source;
 pub mod preflight;
 mod publish;
-pub(crate) mod redb_open_progress;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -212,10 +212,10 @@ pub(crate) fn survey_at(
 ) -> Result<Record, MigrationError> {
     let surveyed = (|| {
         control.observer.event(&MigrationEvent::Opening);
-        let mut source = redb_open_progress::open(request.source, commit, control)?;
+        let mut source = open_source::open(request.source, commit, control)?;
         let planned = request.planned_writes();
         let (_, mut problems) = preflight::check(&source, planned)?;
-        redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
+        open_source::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
         let rows = source.rows()?;

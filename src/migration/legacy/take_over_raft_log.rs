@@ -40,7 +40,7 @@ use crate::config::settings::BackupKind;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::convert::{
-    NewBackup, Unpublished, fail_on_problems, file_for_copy, preflight, redb_open_progress,
+    NewBackup, Unpublished, fail_on_problems, file_for_copy, open_source, preflight,
 };
 use crate::migration::original_file::Original;
 use crate::migration::planner::plan::LogToTakeOver;
@@ -125,9 +125,9 @@ pub(crate) fn examine(
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
     examine_with(path, backup, control, |control| {
-        let mut source = redb_open_progress::open(path, log.commit, control)?;
+        let mut source = open_source::open(path, log.commit, control)?;
         let original = Original::of(&source)?;
-        redb_open_progress::check(&mut source, FileRole::RaftLog, control)?;
+        open_source::check(&mut source, FileRole::RaftLog, control)?;
         let applied = log.state.last_applied.map_or(u64::MAX, |id| id.index);
         let tail = read(&source, applied_bytes(keep, &log.state), applied, control)?;
         Ok((tail, original, source))
@@ -144,7 +144,7 @@ fn examine_end(
 ) -> Result<LegacyLog, MigrationError> {
     examine_with(path, backup, control, |control| {
         let role = FileRole::RaftLog;
-        let source = redb_open_progress::open_page_by_page(path, log.commit, role, control)?;
+        let source = open_source::open_page_by_page(path, log.commit, role, control)?;
         let original = Original::of(&source)?;
         let applied = log.state.last_applied.map_or(0, |id| id.index);
         Ok((read(&source, keep, applied, control)?, original, source))

@@ -1,5 +1,5 @@
-//! Reports progress while a redb file is opened or checked, which takes seconds or minutes. The
-//! measure is the number of bytes that have been read.
+//! Locks, opens and checks a source. That can take minutes, so it can be stopped, and the bytes that
+//! are read from a redb file are reported as progress.
 
 use std::fs::File;
 use std::path::Path;
