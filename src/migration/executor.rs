@@ -97,7 +97,7 @@ impl<'a> Executor<'a> {
                     let removed = MigrationEvent::LeftoversRemoved(paths);
                     self.control.observer.event(&removed);
                 }
-                StartStep::Rename { from, to } => {
+                StartStep::RenameLegacyFile { from, to } => {
                     let renamed = file_names::rename(from, to, &self.control);
                     renamed.map_err(|error| error.normalize(to, 0))?;
                 }
@@ -126,7 +126,7 @@ impl<'a> Executor<'a> {
                     let record = Record::clone(record);
                     self.record = Some(finish::resume_retiring(dir, record, &self.control)?);
                 }
-                StartStep::RecordMigration(earlier) => {
+                StartStep::FinishMigration(earlier) => {
                     if let Some(record) = self.record.take().or(earlier.as_deref().cloned()) {
                         self.record = Some(rewrite_config_and_history(
                             dir,
@@ -159,7 +159,7 @@ impl<'a> Executor<'a> {
             converter.verify(copy)
         })?;
 
-        let control = self.prepare_commit(&converted)?;
+        let control = self.check_copy_and_take_over_log(&converted)?;
         let original = Arc::clone(converted.original());
         // The rename, which is the commit point: from here on, the copy holds the node's data.
         let (source, mut record, backup) = converted.publish(&files.target, false, &control)?;
@@ -178,7 +178,7 @@ impl<'a> Executor<'a> {
         let files = self.conversion_files(Kind::Redb);
         let request = files.request(self.options, &self.info);
         let converted = convert_with(&request, &SourceOverrides::at(redb.commit), &self.control)?;
-        let control = self.prepare_commit(&converted)?;
+        let control = self.check_copy_and_take_over_log(&converted)?;
         converted.publish(&files.target, true, &control)?;
         self.break_log_hard_link()
     }
@@ -201,7 +201,10 @@ impl<'a> Executor<'a> {
 
     /// Checks that the copy may be published, and takes over a legacy Raft log, which is renamed first.
     /// Returns the control with which to publish the copy.
-    fn prepare_commit(&mut self, converted: &Converted) -> Result<Control<'a>, MigrationError> {
+    fn check_copy_and_take_over_log(
+        &mut self,
+        converted: &Converted,
+    ) -> Result<Control<'a>, MigrationError> {
         converted.require_verified_with_backup()?;
         let mut control = self.control.clone();
         if self.log.is_some() {
@@ -418,7 +421,10 @@ mod tests {
             };
             let converted = convert(&request, &control).unwrap();
 
-            let error = executor.prepare_commit(&converted).err().unwrap();
+            let error = executor
+                .check_copy_and_take_over_log(&converted)
+                .err()
+                .unwrap();
             drop(converted);
             let cause = std::error::Error::source(&error).unwrap().to_string();
             assert!(cause.contains(reason), "{cause}");

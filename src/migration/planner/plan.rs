@@ -29,14 +29,14 @@ pub(crate) struct StartPlan {
     pub(crate) log_bytes: u64,
 }
 
-/// One step of a start. Paths are those that the files have before the first step.
+/// One step of a start.
 #[derive(Clone, Debug)]
 pub(crate) enum StartStep {
     /// Restores the name of a source that a killed run left half retired.
     UndoPartialRetire,
     RemoveLeftovers(Vec<PathBuf>),
     /// Gives a file that a legacy node has left the name that fits it.
-    Rename {
+    RenameLegacyFile {
         from: PathBuf,
         to: PathBuf,
     },
@@ -61,9 +61,9 @@ pub(crate) enum StartStep {
     TakeOverLog,
     /// Retires the source of a copy that is published already.
     RetireSource(Box<Record>),
-    /// Finishes recording a migration: the given one, or else the one whose source
-    /// this start has retired.
-    RecordMigration(Option<Box<Record>>),
+    /// Rewrites the configuration and the history for a migration that is published: the given one, or
+    /// else the one whose source this start has retired.
+    FinishMigration(Option<Box<Record>>),
     /// The permission to start empty holds for one start. It must not cover a later loss.
     RemoveStartEmpty,
     /// Here the caller opens storage and starts the node; redb recovers these files. A live migration does
@@ -178,7 +178,7 @@ impl StartPlan {
     /// Whether a legacy file is renamed or removed before the step that checks the data.
     pub(crate) fn tidies_legacy_files(&self, dir: &DataDir) -> bool {
         self.steps.iter().any(|step| match step {
-            StartStep::Rename { .. } => true,
+            StartStep::RenameLegacyFile { .. } => true,
             StartStep::RemoveLeftovers(paths) => paths.contains(&dir.sqlite()),
             _ => false,
         })

@@ -34,7 +34,7 @@ pub(crate) fn steps(
                         .map(|it| format!("remove the leftover {}", name(it))),
                 );
             }
-            StartStep::Rename { from, to } => {
+            StartStep::RenameLegacyFile { from, to } => {
                 lines.push(format!("rename {} to {}", name(from), name(to)));
             }
             StartStep::Announce(decision) => lines.extend(opening(decision, &plan.initial_state)),
@@ -71,7 +71,7 @@ pub(crate) fn steps(
             StartStep::RetireSource(_) => lines.push(
                 "keep state-machine.redb as a backup, and open its copy state-machine.db".into(),
             ),
-            StartStep::RecordMigration(None) => lines.extend(config_file.map(record_migration)),
+            StartStep::FinishMigration(None) => lines.extend(config_file.map(record_migration)),
             StartStep::Serve(_) if plan.waits_for_leader => lines.push(format!(
                 "wait for a leader, and then serve on {}",
                 config.settings.http.listen

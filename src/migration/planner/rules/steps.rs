@@ -58,7 +58,7 @@ pub(crate) fn of_retry(
     match (&files.decision, files.inventory.record()) {
         (Decision::FinishRetiring, Some(record)) => {
             steps.push(StartStep::RetireSource(record.clone().into()));
-            steps.push(StartStep::RecordMigration(None));
+            steps.push(StartStep::FinishMigration(None));
         }
         _ => steps.extend(RedbToConvert::served(dir, commit).while_serving()),
     }
@@ -85,7 +85,7 @@ fn tidy(dir: &DataDir, files: &DataFiles) -> Vec<StartStep> {
     renames.push((files.log.clone(), dir.raft_log()));
     for (from, to) in renames {
         if from != to {
-            steps.push(StartStep::Rename { from, to });
+            steps.push(StartStep::RenameLegacyFile { from, to });
         }
     }
     steps
@@ -136,9 +136,9 @@ fn prepare_storage(
     }
     steps.push(StartStep::BreakHardLink(dir.raft_log()));
     match files.decision {
-        Decision::FinishRetiring => steps.push(StartStep::RecordMigration(None)),
+        Decision::FinishRetiring => steps.push(StartStep::FinishMigration(None)),
         Decision::OpenSqlite if earlier.is_some() => {
-            steps.push(StartStep::RecordMigration(earlier))
+            steps.push(StartStep::FinishMigration(earlier))
         }
         _ => {}
     }
