@@ -39,13 +39,13 @@ impl TemporaryFile {
             }
             Err(error) => return Err(TemporaryError::Failed(error)),
         };
-        temporary.claim()?;
+        temporary.lock_and_check_name()?;
         Ok(temporary)
     }
 
     /// Locks the file, and fails if another program has taken it for a leftover. Call this before the
     /// rename, and after redb had the file open: redb takes the same lock and releases it.
-    pub(crate) fn claim(&self) -> Result<(), TemporaryError> {
+    pub(crate) fn lock_and_check_name(&self) -> Result<(), TemporaryError> {
         match !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
             true => Ok(()),
             false => Err(TemporaryError::InUse(self.path.clone())),
@@ -105,6 +105,6 @@ mod tests {
         let first = TemporaryFile::create(&target).unwrap();
         let second = TemporaryFile::create(&target);
         assert!(matches!(second, Err(TemporaryError::InUse(_))));
-        first.claim().unwrap();
+        first.lock_and_check_name().unwrap();
     }
 }

@@ -116,7 +116,7 @@ impl DryRun<'_> {
         so_far: &mut StepsSoFar,
     ) -> Result<(), MigrationError> {
         let mut files = ConversionFiles::new(self.dir, &source.path, source.target);
-        files.retired.extend(so_far.log_path.clone());
+        files.to_retire.extend(so_far.log_path.clone());
         let info = RunInfo::now(&self.options.program);
         files.extra_bytes = so_far.log_bytes;
         if self.caller != PlanCaller::DryRunWhileRunning {

@@ -151,7 +151,7 @@ impl<'a> Executor<'a> {
     fn migrate(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
         let files = self.conversion_files(Kind::Sqlite);
         let request = files.request(self.options, &self.info);
-        let overrides = SourceOverrides::at(redb.commit);
+        let overrides = SourceOverrides::for_commit(redb.commit);
 
         let converter = Converter::open(&request, &overrides, &self.control)?;
         let converted = converter.back_up_during(|converter| {
@@ -177,7 +177,11 @@ impl<'a> Executor<'a> {
     fn upgrade_redb(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
         let files = self.conversion_files(Kind::Redb);
         let request = files.request(self.options, &self.info);
-        let converted = convert_with(&request, &SourceOverrides::at(redb.commit), &self.control)?;
+        let converted = convert_with(
+            &request,
+            &SourceOverrides::for_commit(redb.commit),
+            &self.control,
+        )?;
         let control = self.check_copy_and_take_over_log(&converted)?;
         converted.publish(&files.target, true, &control)?;
         self.break_log_hard_link()
@@ -193,7 +197,7 @@ impl<'a> Executor<'a> {
             files.extra_bytes = changes.map_or(0, |changes| changes.len());
         }
         if let Some(log) = &self.log {
-            files.retired.push(log.path().to_owned());
+            files.to_retire.push(log.path().to_owned());
             files.extra_bytes += log.needed_bytes();
         }
         files
@@ -209,7 +213,7 @@ impl<'a> Executor<'a> {
         let mut control = self.control.clone();
         if self.log.is_some() {
             // A changed source would prevent the second rename, so it must also prevent the first.
-            converted.original().check()?;
+            converted.original().require_unchanged()?;
             self.take_over_log()?;
             // A stop must not come between the two renames.
             control.stop = Arc::default();
@@ -328,7 +332,7 @@ pub(super) struct ConversionFiles {
     target: PathBuf,
     target_kind: Kind,
     /// The source, and a log that is replaced in the same start.
-    pub(super) retired: Vec<PathBuf>,
+    pub(super) to_retire: Vec<PathBuf>,
     pub(super) extra_bytes: u64,
 }
 
@@ -338,7 +342,7 @@ impl ConversionFiles {
             source: source.to_owned(),
             target: state_machine_path(dir, target_kind),
             target_kind,
-            retired: vec![source.to_owned()],
+            to_retire: vec![source.to_owned()],
             extra_bytes: 0,
         }
     }
@@ -359,7 +363,7 @@ impl ConversionFiles {
                 Verify::Sample => Verified::Sample,
             },
             extra_bytes: self.extra_bytes,
-            files_to_retire: &self.retired,
+            files_to_retire: &self.to_retire,
             run_info: info,
         }
     }

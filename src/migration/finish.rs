@@ -41,7 +41,7 @@ pub(super) fn resume_retiring(
     let (file, identity) = identify(&redb)?;
     lock_shared(&redb, &file)?;
     let original = Original::new(&redb, Ok(file), &identity)?;
-    original.check()?;
+    original.require_unchanged()?;
     if original.fingerprint() != record.source_fingerprint {
         // The file is no longer the one from which the published copy was made.
         return Err(MigrationError::Replaced(redb));
@@ -134,13 +134,13 @@ pub(super) fn rewrite_config_and_history(
 fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Control<'_>) {
     let observer = control.observer;
     let pending = dir.path().join(names::CONFIG_PENDING);
-    let is_wrong = || names_other_backend(file, Backend::Sqlite);
+    let has_other_backend = || names_other_backend(file, Backend::Sqlite);
     let was_pending = durable::exists(&pending);
-    if !history::contains(&dir.history(), record) || was_pending && is_wrong() {
+    if !history::contains(&dir.history(), record) || was_pending && has_other_backend() {
         match record_migration(file, &config_record(record)) {
             Ok(RewriteOutcome::Unchanged) => {}
             Ok(RewriteOutcome::Written) => observer.event(&MigrationEvent::ConfigRewritten(file)),
-            Err(error) if is_wrong() || is_unread(&error.failure) => {
+            Err(error) if has_other_backend() || is_unreadable(&error.failure) => {
                 // Without the marker, later starts still warn of the contradiction.
                 if !was_pending {
                     let _ = durable::create_new(&pending).map(|_| durable::fsync_parent(&pending));
@@ -160,7 +160,7 @@ fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Co
 }
 
 /// Whether nothing is known of the file's backend.
-fn is_unread(failure: &RewriteFailure) -> bool {
+fn is_unreadable(failure: &RewriteFailure) -> bool {
     use RewriteFailure::{Find, Parse, Read};
     matches!(failure, Find { .. } | Read { .. } | Parse { .. })
 }

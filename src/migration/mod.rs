@@ -206,7 +206,7 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
         Source::peek(&state, FileRole::StateMachine).and_then(|source| source.metadata());
     let log = LogToTakeOver {
         path: path.to_owned(),
-        commit: SourceOverrides::of(&state).log_commit,
+        commit: SourceOverrides::read(&state).log_commit,
         state: metadata.unwrap_or_default().into(),
         is_tail_only: false,
     };

@@ -90,7 +90,7 @@ impl Original {
     }
 
     /// Fails if its path no longer names this file, or its content has changed.
-    pub(super) fn check(&self) -> Result<(), MigrationError> {
+    pub(super) fn require_unchanged(&self) -> Result<(), MigrationError> {
         match self.is_at_its_path()? {
             true => self.check_content(),
             false => Err(self.replaced()),
@@ -103,7 +103,7 @@ impl Original {
     /// request is always returned unchanged.
     pub(super) fn explain(&self, error: MigrationError, will_be_retired: bool) -> MigrationError {
         let checked = match will_be_retired {
-            true => self.check(),
+            true => self.require_unchanged(),
             false => self.check_content(),
         };
         match checked {

@@ -169,7 +169,7 @@ fn convert_files(
         true => Vec::new(),
         false => lock_data_directories(source, target)?,
     };
-    let overrides = SourceOverrides::of(source);
+    let overrides = SourceOverrides::read(source);
     check_overrides(source, &overrides, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),

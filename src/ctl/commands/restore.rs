@@ -227,7 +227,7 @@ fn copy_backup(
         run_info,
     };
     live::require_finished(request.source)?;
-    let overrides = SourceOverrides::of(request.source);
+    let overrides = SourceOverrides::read(request.source);
     verify_backup::warn_of(request.source, &overrides);
     convert_with(&request, &overrides, control).map_err(verify_backup::advise_for_backup)
 }

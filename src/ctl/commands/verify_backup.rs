@@ -237,7 +237,7 @@ pub(crate) fn advise_for_backup(error: MigrationError) -> CtlError {
 /// Locks and opens the state machine `path`, at the commit at which a start would read it.
 pub(super) fn open(path: &Path) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::default())?;
-    let overrides = SourceOverrides::at(SourceOverrides::of(path).commit);
+    let overrides = SourceOverrides::for_commit(SourceOverrides::read(path).commit);
     warn_of(path, &overrides);
     locked.at(overrides.commit).open()
 }

@@ -151,7 +151,7 @@ impl<'a> Converter<'a> {
         }
         let contents = metadata.contents(read.rows_digest, read.idempotency_digest);
         metadata.require_intact_backup(request.source, &contents)?;
-        temporary.claim()?;
+        temporary.lock_and_check_name()?;
         // Most of the data is being written back already; the rest follows during verification.
         durable::start_writeback(&temporary.file, 0, 0);
         self.seconds.copy = started.elapsed().as_secs_f64();
@@ -182,7 +182,7 @@ impl<'a> Converter<'a> {
         if is_requested {
             observer.event(&MigrationEvent::Finished(Phase::Verify));
         }
-        copy.temporary.claim()?;
+        copy.temporary.lock_and_check_name()?;
         self.source.require_unchanged()?;
         self.seconds.verify = started.elapsed().as_secs_f64();
         Ok(VerifiedCopy(copy))

@@ -41,7 +41,7 @@ pub(crate) fn rename_into_place(
     target: &Path,
     original: Option<&Original>,
 ) -> Result<(), MigrationError> {
-    copy.claim()?;
+    copy.lock_and_check_name()?;
     // The preflight checked this too, but a companion file may have appeared since then.
     if Kind::of(&copy.file).map_err(SourceError::read(&copy.path))? == Kind::Sqlite
         && let Some(path) = preflight::stray_companion(target)
@@ -102,7 +102,7 @@ impl Unpublished {
             Some(NewBackup { backup, .. }) if !backup.is_present() => {
                 Err(MigrationError::Replaced(backup.path.clone()))
             }
-            Some(_) => self.original.check(),
+            Some(_) => self.original.require_unchanged(),
         }
     }
 }

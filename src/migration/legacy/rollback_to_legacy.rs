@@ -242,7 +242,7 @@ fn write_log(
 ) -> Result<(), MigrationError> {
     let temporary = file_for_copy(source, path)?;
     redb_v2::build_log(&temporary.path, &temporary.file, records)?;
-    temporary.claim()?;
+    temporary.lock_and_check_name()?;
     durable::fsync(&temporary.file, &temporary.path)?;
     rename_into_place(&temporary, path, None)?;
     // Remove the log on failure: the next attempt would refuse to replace it.

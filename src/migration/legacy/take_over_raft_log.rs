@@ -312,7 +312,7 @@ impl LegacyLog {
             .scan(&self.source, Phase::LogCopy, total, control, copy_entry)?;
         writer.finish()?;
         // redb released the lock when it closed the file.
-        temporary.claim()?;
+        temporary.lock_and_check_name()?;
         control
             .observer
             .event(&MigrationEvent::Finished(Phase::LogCopy));
@@ -335,7 +335,7 @@ impl LegacyLog {
             &self.tail.contents,
             &report,
         )?;
-        temporary.claim()?;
+        temporary.lock_and_check_name()?;
         control
             .observer
             .event(&MigrationEvent::Finished(Phase::LogVerify));

@@ -28,11 +28,11 @@ pub(crate) struct SourceOverrides {
 
 impl SourceOverrides {
     /// Reads a few records of `state` and of its log. Whoever reads `state` next reports any failure.
-    pub(crate) fn of(state: &Path) -> Self {
+    pub(crate) fn read(state: &Path) -> Self {
         let dir = DataDir::new(durable::parent(state));
         if is_among(state, &[dir.raft_log(), dir.legacy_sqlite_log()]) {
             // It is no state machine, and a torn commit must not make it seem corrupt instead.
-            return Self::at(
+            return Self::for_commit(
                 StoredLog::peek(state)
                     .map(|it| it.commit())
                     .unwrap_or_default(),
@@ -58,7 +58,7 @@ impl SourceOverrides {
     }
 
     /// Reads the given commit, and keeps all TTLs.
-    pub(crate) fn at(commit: CommitChoice) -> Self {
+    pub(crate) fn for_commit(commit: CommitChoice) -> Self {
         Self {
             commit,
             ..Self::default()

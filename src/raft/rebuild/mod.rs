@@ -157,7 +157,7 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
         run_info: &RunInfo::now(PROGRAM),
     };
     let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());
-    let overrides = SourceOverrides::at(commit.map_err(MigrationError::from)?);
+    let overrides = SourceOverrides::for_commit(commit.map_err(MigrationError::from)?);
     Ok(convert_with(&request, &overrides, control)?)
 }
 

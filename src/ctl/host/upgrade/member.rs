@@ -76,7 +76,7 @@ pub(super) fn record(
         record.listen = listen_address(&with_port(&line.peer, port));
     }
     guess_ports(&mut file, &membership, id, port);
-    let invalid_state = data.and_then(|it| SourceOverrides::of(&it.state).invalid_state);
+    let invalid_state = data.and_then(|it| SourceOverrides::read(&it.state).invalid_state);
     let has_lost_writes = invalid_state.is_some_and(|(it, _)| it.alone.is_none());
     let role = if voters_of(&membership).contains(&id) {
         Role::Voter

@@ -85,8 +85,8 @@ fn plan_all(
             files: &files,
             contents,
         };
-        if let Some(around) = without_state {
-            plan.initial_state = checks.initial_state(around)?;
+        if let Some(missing_state) = without_state {
+            plan.initial_state = checks.initial_state(missing_state)?;
         }
         checks.run(plan);
         if !unwritable.is_empty() {

@@ -46,38 +46,38 @@ impl NodeChecks<'_> {
     /// How a node without a state machine begins: the table above.
     pub(super) fn initial_state(
         &self,
-        around: MissingStateFacts,
+        missing_state: MissingStateFacts,
     ) -> Result<InitialState, PreflightError> {
         let backend = self.request.backend;
         let state = match backend {
-            Backend::Redb => around.dir.redb(),
-            Backend::Sqlite | Backend::Memory => around.dir.sqlite(),
+            Backend::Redb => missing_state.dir.redb(),
+            Backend::Sqlite | Backend::Memory => missing_state.dir.sqlite(),
         };
         // A legacy node in memory has stored no data.
         let is_legacy = self.directory.is_legacy && backend != Backend::Memory;
         if let Some(log) = &self.contents.log {
             if is_legacy && self.files.has_legacy_log() && !self.directory.has_start_empty {
-                return Err(PreflightError::LegacyFileMissing(around.dir.redb()));
+                return Err(PreflightError::LegacyFileMissing(missing_state.dir.redb()));
             }
             if let Some(purged) = log.with_state.purged {
                 return Err(PreflightError::StateMissing { state, purged });
             }
-            if log.with_state.first.is_some() || around.has_log_wal {
+            if log.with_state.first.is_some() || missing_state.has_log_wal {
                 return Ok(InitialState::ReplayLog(state));
             }
         }
-        let mut seen = around.prior_data.paths();
+        let mut seen = missing_state.prior_data.paths();
         if backend == Backend::Memory {
-            seen.retain(|path| *path != around.dir.legacy_metadata());
+            seen.retain(|path| *path != missing_state.dir.legacy_metadata());
         }
         let host = &self.directory.host;
         let is_beside_legacy =
-            is_legacy || around.prior_data.has_legacy_node() || host.former_dir_has_data;
+            is_legacy || missing_state.prior_data.has_legacy_node() || host.former_dir_has_data;
         if self.node.join || self.node.members.len() > 1 && !is_beside_legacy {
             return Ok(InitialState::Empty(seen));
         }
         if seen.is_empty() && host.is_empty() || self.directory.has_start_empty {
-            seen.extend(around.sibling_dirs);
+            seen.extend(missing_state.sibling_dirs);
             return Ok(InitialState::Empty(seen));
         }
         if is_legacy && seen.len() == 1 && host.is_empty() {
@@ -85,7 +85,7 @@ impl NodeChecks<'_> {
         }
         Err(PreflightError::DataElsewhere {
             state,
-            prior_data: around.prior_data,
+            prior_data: missing_state.prior_data,
             host: host.clone().into(),
         })
     }
