@@ -127,7 +127,7 @@ fn once_stopped(problems: &[NodeError]) -> String {
 
 impl NodeError {
     /// One error that names all `errors`; the first decides its exit code.
-    pub(super) fn of_all(mut errors: Vec<Self>) -> Option<Self> {
+    pub(super) fn combine(mut errors: Vec<Self>) -> Option<Self> {
         match errors.len() {
             0 | 1 => errors.pop(),
             _ => Some(Self::Multiple(errors)),

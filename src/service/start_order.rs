@@ -58,7 +58,7 @@ impl Lifecycle {
         // Every way out of this block leads to `shut_down`.
         let served = event_loop.block_on(async {
             let migrating = self.on_migration_thread(&locked, signals, |task| {
-                let plan = task.detect()?;
+                let plan = task.detect_and_plan()?;
                 task.migrate_if_needed(&plan)
             });
             let Some(files) = migrating.await? else {

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use self::reporter::Reporter;
 use super::error::NodeError;
 use super::preflight;
-use super::progress::{StartStage, for_peers};
+use super::progress::{StartStage, progress_for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
@@ -54,10 +54,10 @@ pub(super) struct ReadyToOpen {
 impl MigrationTask<'_> {
     /// Detects what the data directory holds, such as a legacy redb file, and plans the start. Fails
     /// if the preflight finds a problem.
-    pub(super) fn detect(&self) -> Result<StartPlan, NodeError> {
+    pub(super) fn detect_and_plan(&self) -> Result<StartPlan, NodeError> {
         let stop = Arc::clone(&self.control.stop);
         let (plan, errors) = preflight::run(self.loaded, PlanCaller::Start, stop);
-        if let Some(error) = NodeError::of_all(errors) {
+        if let Some(error) = NodeError::combine(errors) {
             if self.control.stopped() {
                 return Err(MigrationError::Stopped.into());
             }
@@ -146,7 +146,7 @@ impl Lifecycle {
         // function returns, which frees the address for the node's own listener.
         let mut announcing = std::pin::pin!(raft::respond_while_migrating(
             node_options(&self.configuration.loaded),
-            move || for_peers(&app_state)
+            move || progress_for_peers(&app_state)
         ));
         let result = loop {
             tokio::select! {

@@ -77,7 +77,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
             problems: errors.split_off(1),
         });
     }
-    NodeError::of_all(errors).map_or(Ok(()), Err)
+    NodeError::combine(errors).map_or(Ok(()), Err)
 }
 
 /// Adds all other preflight errors of a start to the `conflicts` in its configuration.

@@ -9,7 +9,7 @@ mod time_left;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-pub(super) use self::render::{ProgressSinks, for_peers};
+pub(super) use self::render::{ProgressSinks, progress_for_peers};
 use self::time_left::SpeedSample;
 use crate::http::KeptFile;
 use crate::migration::progress::Phase;

@@ -30,7 +30,7 @@ impl ProgressSinks {
 }
 
 /// Peers are told what was last reported to HTTP, so that they never wait for the migration's lock.
-pub(in crate::service) fn for_peers(app_state: &AppState) -> Option<MigrationProgress> {
+pub(in crate::service) fn progress_for_peers(app_state: &AppState) -> Option<MigrationProgress> {
     let NodePhase::Migrating(progress) = app_state.phase() else {
         return None;
     };
