@@ -1,11 +1,11 @@
-//! Reads and writes files that no node has open for serving: a state machine of any engine, or a
+//! Reads and writes files that no node has open for serving: a state machine of any backend, or a
 //! Raft log. As an exception, a running node computes the digest of its SQLite database with the
 //! SQLite reader of this module.
 //!
 //! - [`reader`]: reads redb (format 2 and 3) and SQLite, and changes nothing. A redb file is read
 //!   through a [`read_only_overlay`], which keeps in memory what redb's own check writes.
 //! - [`copy_rows`]: hands all rows of a reader to a writer, and computes their digests on the way.
-//! - [`writer`]: makes files of either engine, and verifies them against what was read.
+//! - [`writer`]: makes files of either backend, and verifies them against what was read.
 //! - [`progress_and_cancel`]: progress reporting and cancellation for a copy.
 //!
 //! Migrations and the snapshots of a running node use the same code, so every copy is verified in

@@ -262,7 +262,7 @@ fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError
     let bar = progress::keys();
     let digest = |source: &Source| storage::digest_file(source, &metadata, &|| bar.inc(1));
     let (digests, has_checksum) = digest(&source).or_else(|error| {
-        source.fall_back_to_engine(error)?;
+        source.fall_back_to_backend(error)?;
         bar.reset();
         digest(&source)
     })?;

@@ -153,7 +153,7 @@ fn fit_files(
         }
         WrongFile::OlderMemorySnapshot => "A state machine in memory begins with \
             memory-snapshot.db, which is missing or older: set cluster.storage_backend to the \
-            engine that this node had before"
+            backend that this node had before"
             .to_owned(),
     };
     let go_on = match new_cluster {

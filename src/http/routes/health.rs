@@ -55,7 +55,7 @@ enum Standing {
 #[derive(Default, Serialize, ToSchema)]
 pub(crate) struct Health {
     status: Standing,
-    /// The engine; absent while the node starts, migrates or stops.
+    /// The backend; absent while the node starts, migrates or stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     storage: Option<&'static str>,
     /// Index of the last applied entry; null before the first.
@@ -116,7 +116,7 @@ impl Standing {
     }
 }
 
-/// Whether the node is healthy, its engine, and its last applied entry.
+/// Whether the node is healthy, its backend, and its last applied entry.
 #[utoipa::path(get, path = "/health", tag = "health", responses(
     (status = 200, description = "Healthy, or degraded only by a live migration that has failed", body = Health,
         example = json!({"status": "healthy", "storage": "sqlite", "last_applied": 1234})),

@@ -298,7 +298,7 @@ pub(super) fn write_copy(
                 let sums = sums.get().copied().unwrap_or_default();
                 return Ok((temporary, read, sums.pairs));
             }
-            Err(TargetError::Source(error)) => source.fall_back_to_engine(error)?,
+            Err(TargetError::Source(error)) => source.fall_back_to_backend(error)?,
             Err(error) => return Err(error.into()),
         }
     }

@@ -1,4 +1,4 @@
-//! Copies a state machine into another engine or file format. The node, `aspen-migrate` and the
+//! Copies a state machine into another backend or file format. The node, `aspen-migrate` and the
 //! restore command of `aspenctl` share this code.
 //!
 //! - `converter`: the steps up to a durable copy: open, back up, copy, verify.
@@ -42,7 +42,7 @@ pub struct Conversion<'a> {
     pub source: &'a Path,
     /// The file to create.
     pub target: &'a Path,
-    /// Its engine.
+    /// Its backend.
     pub target_kind: Kind,
     /// Whether the target is for the legacy release. It then lacks the data that a legacy node does
     /// not know. A redb file has format v2 and a snapshot. What these two add to its size belongs in

@@ -265,7 +265,7 @@ fn measure_with_fallback(
     planned: PlannedWrites<'_>,
 ) -> Result<(u64, Vec<Problem>), SourceError> {
     measure(source, planned).or_else(|error| {
-        source.fall_back_to_engine(error)?;
+        source.fall_back_to_backend(error)?;
         measure(source, planned)
     })
 }

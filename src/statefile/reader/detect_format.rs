@@ -1,4 +1,4 @@
-//! Detects the engine and the file format of a source from its first bytes.
+//! Detects the backend and the file format of a source from its first bytes.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use crate::format::Kind;
 use crate::format::redb::header::Header;
 use crate::fs::durable;
 
-/// The facts about a source that are known before its engine opens it.
+/// The facts about a source that are known before its backend opens it.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// redb or SQLite.

@@ -6,8 +6,8 @@
 //! they are read. SQLite's rows are read in table order, after SQLite's own check. Once sorted,
 //! they must have the same order as in the index.
 //!
-//! Sorting is only an optimization. If it fails (corruption, no space, or rows that the engine reads
-//! differently), the engine reads the source in key order. That takes longer, but the engine can
+//! Sorting is only an optimization. If it fails (corruption, no space, or rows that the backend reads
+//! differently), the backend reads the source in key order. That takes longer, but the backend can
 //! report what is wrong.
 
 use std::io;
@@ -22,7 +22,7 @@ use crate::format::redb::tables;
 use crate::fs::durable;
 use crate::statefile::read_only_overlay::Overlay;
 
-/// About how many of the sorted rows are compared with what the engine reads.
+/// About how many of the sorted rows are compared with what the backend reads.
 const COMPARED_ROWS: u64 = 100;
 
 /// Whether the source is read in file order and then sorted, and how far that work is.
@@ -36,8 +36,8 @@ pub(super) enum Sorting {
     Wanted(PathBuf),
     /// The rows are sorted.
     Done(Sorted),
-    /// The rows cannot be sorted, so the engine reads them in key order.
-    LeftToEngine(Unsortable),
+    /// The rows cannot be sorted, so the backend reads them in key order.
+    LeftToBackend(Unsortable),
 }
 
 impl Source {
@@ -60,13 +60,13 @@ impl Source {
                 Reader::Redb(_) => self.identity.length,
             },
             Sorting::Done(sorted) => sorted.bytes(),
-            Sorting::Needless | Sorting::LeftToEngine(_) => 0,
+            Sorting::Needless | Sorting::LeftToBackend(_) => 0,
         }
     }
 
-    /// Lets the engine read the rows from now on, and frees the space that sorting used.
+    /// Lets the backend read the rows from now on, and frees the space that sorting used.
     pub(crate) fn give_up_sorting(&mut self, reason: Unsortable) {
-        self.set_sorting(Sorting::LeftToEngine(reason));
+        self.set_sorting(Sorting::LeftToBackend(reason));
     }
 
     fn set_sorting(&mut self, sorting: Sorting) {
@@ -81,7 +81,7 @@ impl Source {
     ///
     /// # Errors
     /// Any other error.
-    pub(crate) fn fall_back_to_engine(&mut self, error: SourceError) -> Result<(), SourceError> {
+    pub(crate) fn fall_back_to_backend(&mut self, error: SourceError) -> Result<(), SourceError> {
         match error {
             SourceError::Unsortable { source, .. } => {
                 self.give_up_sorting(source);
@@ -94,7 +94,7 @@ impl Source {
     /// Why the rows could not be sorted; `None` unless sorting was given up.
     pub(crate) fn key_order_reason(&self) -> Option<&Unsortable> {
         match &self.sorting {
-            Sorting::LeftToEngine(reason) => Some(reason),
+            Sorting::LeftToBackend(reason) => Some(reason),
             _ => None,
         }
     }
@@ -112,14 +112,14 @@ impl Source {
             };
             self.set_sorting(match sorted {
                 Ok(sorted) => Sorting::Done(sorted),
-                Err(reason) => Sorting::LeftToEngine(reason),
+                Err(reason) => Sorting::LeftToBackend(reason),
             });
         }
         matches!(self.sorting, Sorting::Done(_))
     }
 
     /// Hands every row to `sink`, in key order. Their number and a sample of them are compared with
-    /// what the engine finds in the source.
+    /// what the backend finds in the source.
     pub(super) fn scan_sorted(
         &self,
         sorted: &Sorted,

@@ -100,7 +100,7 @@ pub enum SourceError {
         /// The commit that would be lost.
         transaction: u64,
     },
-    /// Sorting its rows failed or gave a wrong result, so its engine has to read them in key order.
+    /// Sorting its rows failed or gave a wrong result, so its backend has to read them in key order.
     #[error("cannot sort the rows of {}", path.display())]
     Unsortable {
         /// The source.
@@ -116,7 +116,7 @@ pub enum SourceError {
         /// The first complaint.
         complaint: String,
     },
-    /// It is a database, but does not have the engine or the tables that Aspen expects.
+    /// It is a database, but does not have the backend or the tables that Aspen expects.
     #[error("{} is no Aspen {wanted}: {why}", path.display())]
     WrongContent {
         /// The source.
@@ -166,7 +166,7 @@ pub enum SourceError {
     },
 }
 
-/// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them
+/// Why the rows of a source that is larger than memory cannot be sorted. Its backend then reads them
 /// in key order.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
@@ -191,8 +191,8 @@ pub enum Unsortable {
     /// The source's own tree or index does not list the rows in key order.
     #[error("its keys are out of order")]
     OutOfOrder,
-    /// Its engine reports a different number of rows, or a different value for a key.
-    #[error("its sorted rows differ from the rows that its engine reads")]
+    /// Its backend reports a different number of rows, or a different value for a key.
+    #[error("its sorted rows differ from the rows that its backend reads")]
     Different,
     /// Any other failure, such as an I/O error, a row that is not valid, or a requested stop.
     #[error("reading and sorting its rows failed")]

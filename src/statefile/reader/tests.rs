@@ -1,4 +1,4 @@
-//! Reading in the order of the file, held against the engines.
+//! Reading in the order of the file, held against the backends.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 pub(super) mod by_redb;
@@ -357,7 +357,7 @@ fn an_intact_file_of_an_unknown_format_is_left_to_the_release_that_wrote_it() {
 }
 
 #[test]
-fn a_file_with_a_huge_row_is_left_to_engine() {
+fn a_file_with_a_huge_row_is_left_to_the_backend() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     let rows = [("a".to_owned(), "1".repeat(17 << 20))];
@@ -412,7 +412,7 @@ fn the_bytes_that_opening_and_checking_read_can_be_watched() {
 }
 
 #[test]
-fn a_database_with_a_huge_row_before_others_is_left_to_engine() {
+fn a_database_with_a_huge_row_before_others_is_left_to_the_backend() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
     let rows = "INSERT INTO state_machine_kv VALUES ('a', hex(zeroblob(9000000))), ('b', 'x')";

@@ -1,4 +1,4 @@
-//! Makes a state machine for the legacy release, in either engine, and reads it back.
+//! Makes a state machine for the legacy release, in either backend, and reads it back.
 //!
 //! It holds only what a legacy node knows: the pairs, the last applied entry and the last
 //! membership. A legacy node would not keep the rest up to date. After the next upgrade, an old ttl

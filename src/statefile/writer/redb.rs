@@ -1,5 +1,5 @@
 //! Making a redb copy in the current file format (v3), and verifying it. This is used for a
-//! rollback from SQLite and for an upgrade from format v2. The redb engine also makes such a copy
+//! rollback from SQLite and for an upgrade from format v2. The redb backend also makes such a copy
 //! when it installs a snapshot.
 
 use std::fs::File;

@@ -197,8 +197,8 @@ enum Found {
     Metadata,
     Idempotency,
     Corruption,
-    /// An error of the engine's.
-    Engine,
+    /// An error of the backend's.
+    Backend,
 }
 
 fn found(verified: Result<(), TargetError>) -> Found {
@@ -210,19 +210,19 @@ fn found(verified: Result<(), TargetError>) -> Found {
         Err(TargetError::Metadata { .. }) => Found::Metadata,
         Err(TargetError::Idempotency { .. }) => Found::Idempotency,
         Err(TargetError::Damaged { .. }) => Found::Corruption,
-        Err(TargetError::Sqlite { .. } | TargetError::Redb { .. }) => Found::Engine,
+        Err(TargetError::Sqlite { .. } | TargetError::Redb { .. }) => Found::Backend,
         Err(other) => panic!("{other}"),
     }
 }
 
 #[test]
 fn any_change_in_a_sqlite_copy_is_detected() {
-    use Found::{Corruption, Count, Digest, Engine, Metadata, Nothing, Value};
+    use Found::{Backend, Corruption, Count, Digest, Metadata, Nothing, Value};
     // The change, then what a complete verification and one with a sample find.
     let changes = [
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-050'", [Digest, Value]),
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-051'", [Digest, Nothing]),
-        ("UPDATE state_machine_kv SET value = CAST(value AS BLOB) WHERE key = 'key-051'", [Engine, Nothing]),
+        ("UPDATE state_machine_kv SET value = CAST(value AS BLOB) WHERE key = 'key-051'", [Backend, Nothing]),
         ("UPDATE state_machine_kv SET key = 'key-050-' WHERE key = 'key-050'", [Digest, Value]),
         // Two rows have each other's values, or places.
         ("UPDATE state_machine_kv SET value = 'value-' || CASE key WHEN 'key-050' THEN '051' ELSE '050' END
@@ -368,7 +368,10 @@ fn a_flipped_bit_in_a_redb_copy_is_found_though_nothing_reads_it() {
     let at = at.unwrap() as u64;
     copy.file.write_all_at(b"w", at).unwrap();
     for verified in copy.verify_redb() {
-        assert!(matches!(found(verified), Found::Corruption | Found::Engine));
+        assert!(matches!(
+            found(verified),
+            Found::Corruption | Found::Backend
+        ));
     }
 }
 

@@ -29,7 +29,7 @@ impl Members {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Condition {
     pub(crate) version: String,
-    /// The engine: `sqlite`, `redb` or `memory`.
+    /// The backend: `sqlite`, `redb` or `memory`.
     pub(crate) backend: String,
     /// Index of the last applied entry.
     #[schema(required)]

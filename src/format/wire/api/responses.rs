@@ -307,7 +307,7 @@ impl Status {
 #[derive(Serialize, Deserialize, ToSchema)]
 #[cfg_attr(test, derive(Default))]
 pub(crate) struct Storage {
-    /// The engine: `sqlite`, `redb` or `memory`.
+    /// The backend: `sqlite`, `redb` or `memory`.
     pub(crate) backend: String,
     /// The data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -316,9 +316,9 @@ pub(crate) struct Storage {
     /// a few seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) keys: Option<u64>,
-    /// Size of the state machine; 0 with the `memory` engine.
+    /// Size of the state machine; 0 with the `memory` backend.
     pub(crate) database_bytes: u64,
-    /// Size of the state machine's write-ahead log; null on an engine without one.
+    /// Size of the state machine's write-ahead log; null on a backend without one.
     #[schema(required)]
     pub(crate) wal_bytes: Option<u64>,
     /// Size of the Raft log.
@@ -335,7 +335,7 @@ pub(crate) struct Storage {
 /// The result of a compaction.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Compacted {
-    /// False with the `memory` engine, which has no file.
+    /// False with the `memory` backend, which has no file.
     pub(crate) compacted: bool,
     pub(crate) database_bytes_before: u64,
     pub(crate) database_bytes_after: u64,
@@ -351,9 +351,9 @@ pub(crate) struct Migration {
     pub(crate) started_at: String,
     /// RFC 3339, UTC.
     pub(crate) completed_at: String,
-    /// The engine before the migration.
+    /// The backend before the migration.
     pub(crate) from: String,
-    /// The engine after the migration.
+    /// The backend after the migration.
     pub(crate) to: String,
     /// Path of the file that was read.
     pub(crate) source: String,
@@ -445,7 +445,7 @@ pub(crate) struct Check {
 /// Whether this node's data can be migrated to SQLite.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct MigrationCheck {
-    /// The engine: `sqlite`, `redb` or `memory`. Only `redb` is migrated.
+    /// The backend: `sqlite`, `redb` or `memory`. Only `redb` is migrated.
     pub(crate) backend: String,
     /// Number of keys that were read.
     pub(crate) keys: u64,
@@ -460,7 +460,7 @@ pub(crate) struct MigrationCheck {
 pub(crate) const NODE_ID_HEADER: &str = "aspen-node-id";
 
 /// Digests of all data of this node; the fields call them `checksum`. Nodes that have applied the
-/// same entries have the same digests, whatever their engine.
+/// same entries have the same digests, whatever their backend.
 #[derive(PartialEq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Digest {
     /// Number of keys.

@@ -13,7 +13,7 @@ use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::{CommonErrors, StorageErrors};
 
 /// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
-/// writes nothing, and reports all problems. If the engine is not redb, there is nothing to
+/// writes nothing, and reports all problems. If the backend is not redb, there is nothing to
 /// migrate: the answer then has 0 keys and no problems.
 #[utoipa::path(get, path = "/admin/migration", tag = "storage",
     responses((status = 200, description = "The result of the dry run", body = MigrationCheck), StorageErrors))]

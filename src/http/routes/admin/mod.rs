@@ -26,7 +26,7 @@ pub(crate) struct Stopping {
     status: &'static str,
 }
 
-/// The result of a checkpoint. If the engine is not SQLite, `checkpointed` is false and all other
+/// The result of a checkpoint. If the backend is not SQLite, `checkpointed` is false and all other
 /// fields are null.
 #[derive(Default, Serialize, ToSchema)]
 #[schema(as = Checkpoint)]

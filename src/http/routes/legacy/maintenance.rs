@@ -22,7 +22,7 @@ struct LegacySnapshot {
 /// The result of a checkpoint, with three of its figures also under their legacy names.
 #[derive(Serialize, ToSchema)]
 struct LegacyCheckpoint {
-    /// `success`, or `skipped` if the engine is not SQLite.
+    /// `success`, or `skipped` if the backend is not SQLite.
     status: &'static str,
     pages_checkpointed: Option<u64>,
     wal_size_before_bytes: Option<u64>,
