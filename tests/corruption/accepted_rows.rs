@@ -105,7 +105,7 @@ fn members_that_have_taken_a_recently_written_key_start_again() {
     cluster.start(1);
     let refused = ctl_at(cluster.address(1), &["scrub", "--accept"]);
     assert!(
-        refused.err.contains("node 2 may have sound rows"),
+        refused.err.contains("node 2 may have intact rows"),
         "{refused:?}"
     );
     (2..=3).for_each(|id| _ = cluster.start(id));

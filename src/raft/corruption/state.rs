@@ -246,7 +246,7 @@ impl CorruptionState {
             tracing::info!(
                 target: "aspen::raft::damage",
                 MESSAGE_ID = events::DAMAGE_REPAIRED,
-                "The state machine is sound again, because {how}"
+                "The state machine is intact again, because {how}"
             );
             true
         });

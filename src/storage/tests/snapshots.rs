@@ -259,7 +259,7 @@ fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
     for fixture in Fixture::all() {
         fill(&*fixture.store, 1, 300);
         let (wanted, applied) = (contents(&*fixture.store), fixture.store.applied());
-        let intact = fixture.empty_file("sound");
+        let intact = fixture.empty_file("intact");
         fixture.store.write_snapshot(&intact).unwrap();
         let bytes = std::fs::read(&intact).unwrap();
         let mut corrupt = bytes.clone();

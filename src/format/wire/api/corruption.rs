@@ -16,7 +16,7 @@ pub(crate) const CORRUPT: &str = "the state machine is damaged";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Repair {
-    /// It fetches the data of a sound member, and serves no keys from its own copy.
+    /// It fetches the data of an intact member, and serves no keys from its own copy.
     Repairing,
     /// It is alone, or all members are damaged. It serves what it can read.
     NoSoundMember,
@@ -146,7 +146,7 @@ pub(crate) struct Scrubbed {
     pub(crate) milliseconds: u64,
     /// How many keys it checked; 0 if it found damage.
     pub(crate) keys: u64,
-    /// Null if the data is sound; else what is wrong.
+    /// Null if the data is intact; else what is wrong.
     #[schema(required)]
     pub(crate) damage: Option<String>,
 }

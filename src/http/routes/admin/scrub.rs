@@ -13,7 +13,7 @@ use crate::http::routes::openapi::ScrubErrors;
 /// Reads this node's whole state machine while the node serves, and checks its structure and its
 /// checksum. `/status` shows the progress. The scrub ends if the client disconnects.
 #[utoipa::path(post, path = "/admin/scrub", tag = "storage",
-    params(("accept" = Option<bool>, Query, description = "Gives the rows a new checksum as they are. Only on a node without a sound member")),
+    params(("accept" = Option<bool>, Query, description = "Gives the rows a new checksum as they are. Only on a node without an intact member")),
     responses((status = 200, description = "The scrub has ended; `damage` is its result", body = Scrubbed), ScrubErrors))]
 pub(crate) async fn scrub(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let accept = input::accept(uri.query())?;

@@ -48,17 +48,17 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
             Err(FetchError::Behind) if purged.is_some() => {}
             Err(FetchError::Behind) => {
                 return Err(format!(
-                    "node {id} is catching up, and may soon have sound rows"
+                    "node {id} is catching up, and may soon have intact rows"
                 ));
             }
             Err(FetchError::Failed(reason)) => {
                 return Err(format!(
-                    "node {id} may have sound rows, and cannot be asked: {reason}. Start it, or remove it"
+                    "node {id} may have intact rows, and cannot be asked: {reason}. Start it, or remove it"
                 ));
             }
             Ok(_) => {
                 return Err(format!(
-                    "node {id} has sound rows, which this node takes by itself"
+                    "node {id} has intact rows, which this node takes by itself"
                 ));
             }
         }

@@ -127,7 +127,7 @@ fn none_fires_on_a_healthy_cluster_under_load_and_two_rolling_restarts() {
         }
     }
     recording.record(12, || load(&cluster)).idle(5);
-    recording.assert_fired(&[], "a sound cluster");
+    recording.assert_fired(&[], "a healthy cluster");
 }
 
 #[test(slow)]
