@@ -50,7 +50,7 @@ pub fn convert(
     options: &MigrationOptions,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
-    // The log is in use now, but `begin` has decided by it.
+    // The log is in use now. `begin` has already checked the source against it.
     let source = Source::peek(&locked.dir().redb(), FileRole::StateMachine);
     let commit = source.map(|source| source.commit()).unwrap_or_default();
     convert_at(locked, options, commit, control)

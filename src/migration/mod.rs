@@ -17,7 +17,8 @@
 //!   line to the history; remove old backups. Repeating one of these steps has no effect.
 //!
 //! No separate file tracks the progress, because such a file could disagree with the directory. The
-//! reserved names and the record in the copy show how far a run came.
+//! reserved names and the record in the copy show how far a run came. Only a rewrite of the
+//! configuration that has failed leaves a marker, so that the next start tries again.
 //!
 //! All work that is likely to fail or to take long comes before the first rename, for both log and
 //! state machine. So a start that fails or is stopped during that work has changed neither file.

@@ -230,7 +230,7 @@ fn after_a_kill_the_repair_is_named_once_the_write_ahead_log_is_set_aside() {
     fill(cluster.address(1));
     cluster.stop(1);
     let file = state_machine(&cluster, 1);
-    // Opening the database after the kill would empty the write-ahead log, so a copy is corrupt.
+    // Opening the database after the kill would empty the write-ahead log, so this corrupts a copy.
     let dir = scratch();
     let corrupt = dir.join("damaged.db");
     std::fs::copy(&file, &corrupt).unwrap();

@@ -1,7 +1,7 @@
 //! Follows the migration guide exactly. Every command of the guide that talks to a node or changes
 //! its files runs in a shell, and its output is compared with the guide's.
 //!
-//! Only the port, the log's path and the backup's time stamp differ (`common/operator.rs`). The
+//! Only the port, the log's path and the backup's time stamp differ (`common::operator`). The
 //! data comes from a single legacy node and has as many keys as the guide's example.
 
 use std::net::SocketAddr;

@@ -41,7 +41,7 @@ impl std::fmt::Debug for TokenDigest {
     }
 }
 
-/// A member's response to the question for its tokens: those that it accepts for each role.
+/// The tokens that a member accepts for each role, as it reports them.
 pub(crate) type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
 
 /// The roles of a `new` member for which this node has other tokens, or none.
@@ -77,7 +77,7 @@ pub(crate) struct RoleSummary {
     pub(crate) rights: u64,
 }
 
-/// A member's response to the question for its settings.
+/// A member's settings, as it reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberSettings {
     pub(crate) api: ApiProtection,

@@ -204,8 +204,8 @@ impl<'a> Converter<'a> {
         fail_on_problems(problems)
     }
 
-    /// Verifies the source's own checksums, and that no row is too large. The checksums of cached pairs
-    /// are left to the copy, which verifies each page that it reads.
+    /// Verifies the source's own checksums, and that no row is too large. If the source is in the page
+    /// cache, the pages of its pairs are left to the copy, which verifies each page that it reads.
     fn check_source(&mut self) -> Result<(), MigrationError> {
         let source = &mut self.source;
         let started = Instant::now();

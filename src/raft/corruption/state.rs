@@ -1,4 +1,4 @@
-//! The one owner of the state "damaged". Whoever uses the state machine [notes](DamageState::note)
+//! The one owner of the state "corrupt". Whoever uses the state machine [notes](CorruptionState::note)
 //! its errors here, and health, status, the gates for reads and writes and the repair derive from it.
 //!
 //! | from | event | to |

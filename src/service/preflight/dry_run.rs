@@ -100,7 +100,7 @@ pub(in crate::service) fn with_other_errors(
     NodeError::Multiple(errors)
 }
 
-/// The preflight errors are in the order in which a start would meet them.
+/// The first error has the exit code with which a start would end.
 pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
     sqlite_vfs::install();
     let settings = &loaded.settings;

@@ -35,7 +35,7 @@ use crate::migration::Prepared;
 use crate::migration::live::LiveSource;
 use crate::statefile::reader::CommitChoice;
 
-/// Writes wait for the copy once it lacks no more [work](Tally::work) than this: about 100 puts.
+/// Writes wait for the copy once it lacks no more [work](AppliedCounts::work) than this: about 100 puts.
 const SWITCH_WORK: u64 = 1 << 20;
 /// Bytes of entries in one transaction of the copy. Each small put can add a page or two to its
 /// write-ahead log.
@@ -112,7 +112,7 @@ impl LiveEngine {
         Ok(())
     }
 
-    /// The [work](Tally::work) of all writes since the migration began.
+    /// The [work](AppliedCounts::work) of all writes since the migration began.
     pub(crate) fn work_served(&self) -> u64 {
         self.served.lock().work
     }

@@ -1,4 +1,4 @@
-//! Corruption to redb files that a node opens without a migration: its Raft log, and its state machine
+//! Corruption of redb files that a node opens without a migration: its Raft log, and its state machine
 //! with the redb backend. Whatever they hold, the node must exit soon and give a reason.
 
 use std::path::Path;

@@ -314,7 +314,7 @@ fn a_redb_file_that_is_no_log_is_refused() {
     copy(other.join("state-machine.redb"), dir.join(LOG)).unwrap();
     let named = dir.join(LOG).display().to_string();
     assert_refused(&dir, launch_on(&dir, "sqlite"), 65, &[&named]);
-    // The node may have opened the file, but has not corrupt it.
+    // The node may have opened the file, but has not corrupted it.
     rename(dir.join(LOG), other.join("state-machine.redb")).unwrap();
     launch_on(&other, "redb").start().ready_then_stop();
 }

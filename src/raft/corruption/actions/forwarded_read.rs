@@ -43,7 +43,7 @@ impl ReadTarget {
         }
     }
 
-    /// Reads this node's own copy, where [`without_row_check`] had no response. It holds nothing that other
+    /// Reads this node's own copy, where [`without_row_check`] had no result. It holds nothing that other
     /// reads need. A check that has begun goes on if the caller stops waiting, and reports what it finds.
     pub(crate) async fn read_after_row_check(
         self,

@@ -1,4 +1,4 @@
-//! Reads around the corruption of a SQLite file, and decides which rows are verified.
+//! Reads around the corrupt pages of a SQLite file, and decides which rows are verified.
 //!
 //! A row is *suspect* if one of its pages fails its checksum, or if nothing intact shows that its page is in
 //! use. Other programs leave wrong checksums on good pages, so no row is suspect if all rows together match
