@@ -138,7 +138,7 @@ class Cluster(ABC):
             for endpoint in self.endpoints[first:] + self.endpoints[:first]:
                 number = self.endpoints.index(endpoint)
                 try:
-                    response = await self._ask(
+                    response = await self._send_with_token(
                         endpoint, request, deadline, attempt_timeout, wait
                     )
                 except Conflict:
@@ -168,7 +168,7 @@ class Cluster(ABC):
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
 
-    async def _ask(
+    async def _send_with_token(
         self,
         endpoint: Endpoint,
         request: Request,
