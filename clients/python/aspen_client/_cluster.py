@@ -22,7 +22,8 @@ from ._errors import AspenError, Conflict, Denied, HistoryGone, Refused, Unavail
 from ._settings import Settings
 
 # Seconds for which a node may be silent before the next one is tried. This doubles
-# after a round with a timeout, because the whole cluster may be slow.
+# after a round with a timeout, because the whole cluster may be slow. It also doubles
+# when a write times out, because each repetition waits for the disks again.
 ATTEMPT_TIMEOUT = 2.0
 # Seconds between two rounds; an election takes a few of these.
 PAUSE = 0.25
@@ -102,6 +103,11 @@ class Cluster(ABC):
     def deadline(self) -> Deadline:
         return Deadline(self.timeout)
 
+    def by_preference(self) -> list[Endpoint]:
+        """The endpoints, beginning with the one that has responded last."""
+        first = self._preferred
+        return self.endpoints[first:] + self.endpoints[:first]
+
     async def call(
         self,
         method: str,
@@ -134,12 +140,13 @@ class Cluster(ABC):
         is_in_doubt = False
         failures: dict[Endpoint, AspenError] = {}
         while True:
-            first = self._preferred
-            for endpoint in self.endpoints[first:] + self.endpoints[:first]:
+            for endpoint in self.by_preference():
                 number = self.endpoints.index(endpoint)
+                untried = max(len(self.endpoints) - len(failures), 1)
+                seconds = min(attempt_timeout, deadline.left() / untried)
                 try:
-                    response = await self._send_with_token(
-                        endpoint, request, deadline, attempt_timeout, wait
+                    response = await self.send_to(
+                        endpoint, request, deadline, seconds, wait
                     )
                 except Conflict:
                     raise  # The cluster has decided, for the earlier attempts too.
@@ -153,6 +160,8 @@ class Cluster(ABC):
                         failures.setdefault(endpoint, error)
                     else:
                         failures[endpoint] = error
+                    if is_in_doubt and _has_timed_out(error):
+                        attempt_timeout *= 2
                     self._preferred = (number + 1) % len(self.endpoints)
                 else:
                     self._preferred = number
@@ -162,13 +171,13 @@ class Cluster(ABC):
             errors = list(failures.values())
             if deadline.left() <= PAUSE or not _may_be_temporary(errors):
                 raise _combine(errors, is_in_doubt)
-            if any(isinstance(error.__cause__, TimeoutError) for error in errors):
+            if any(_has_timed_out(error) for error in errors):
                 attempt_timeout *= 2
             if on_failure:
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
 
-    async def _send_with_token(
+    async def send_to(
         self,
         endpoint: Endpoint,
         request: Request,
@@ -176,7 +185,7 @@ class Cluster(ABC):
         attempt_timeout: float,
         wait: float,
     ) -> Response:
-        """Sends the request with the token, and again if that has been rotated."""
+        """Sends the request to one node, and again if the token has been rotated."""
         while True:
             token = self._token.value if self._token else None
             signed = request
@@ -252,6 +261,10 @@ def _is_from_aspen(request: Request, raw: RawResponse, body: object) -> bool:
     if request.target.startswith("/api/watch"):
         return "index" in body and "changes" in body
     return "index" in body or "count" in body
+
+
+def _has_timed_out(error: AspenError) -> bool:
+    return isinstance(error.__cause__, TimeoutError)
 
 
 def _is_same_on_every_node(error: AspenError) -> bool:

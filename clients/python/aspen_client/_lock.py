@@ -15,13 +15,15 @@ import socket
 import threading
 import uuid
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
+from itertools import cycle
 from typing import TYPE_CHECKING
 
 from ._batch import Batch
 from ._blocking import run
 from ._clock import Deadline, now
-from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Job, encode
-from ._endpoint import Request
+from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Flag, Job, encode
+from ._endpoint import Endpoint, Request
 from ._errors import AspenError, Conflict, HistoryGone, LockLost
 from ._listing import key_path
 from ._process import this_process
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
 # Fractions of the TTL. The last quarter is the holder's time to stop its work.
 RENEW_AFTER = 0.2
 LOST_AFTER = 0.75
-# For one node, so that a hung node leaves time for the others.
+# For one node. After that, the next node gets the write too.
 ATTEMPT_SHARE = 0.1
 # Seconds after which a waiter reads the clock again: a wait does not count a suspend.
 CLOCK_CHECK = 1
@@ -57,6 +59,7 @@ class Lease:
         self._loss: str | None = None
         self._is_released = False
         self._sent_at = now()
+        self._failed_renewals = 0
 
     async def take(self) -> None:
         """Raises Conflict if someone else holds the lock."""
@@ -67,7 +70,11 @@ class Lease:
             # After a slow response, too little is left of the TTL to begin any work.
             while self._seconds_until(LOST_AFTER / 2) <= 0:
                 self._sent_at = now()
-                await self._write(self._put(self._holder), deadline)
+                await self._cluster.send(
+                    self._put(self._holder),
+                    deadline=deadline,
+                    attempt_timeout=self._ttl * LOST_AFTER / 2,
+                )
             for work in (self._keep_renewing, self._watch_key):
                 self._jobs.append(self._cluster.start(work, "aspen-lock"))
         except (AspenError, GeneratorExit):
@@ -196,23 +203,54 @@ class Lease:
         return int(response.body["index"])
 
     async def _keep_renewing(self) -> None:
-        while self.is_held():
-            if (until_due := self._seconds_until(RENEW_AFTER)) > 0:
-                await self._ended.wait(min(until_due, CLOCK_CHECK))
-                continue
-            sent_at = now()
-            deadline = Deadline(self._seconds_until(LOST_AFTER))
-            try:
-                await self._write(self._put(self._holder), deadline)
-            except Conflict:
-                self._end_as_taken()
-            except AspenError as error:
+        """A slow renewal goes on beside the next one, and the first response counts.
+
+        So neither a hung node nor a slow cluster costs the lock.
+        """
+        endpoints = cycle(self._cluster.by_preference())
+        endpoint = next(endpoints)
+        renewals: dict[Flag, Job] = {}
+        try:
+            while self.is_held():
+                if (until_due := self._seconds_until(RENEW_AFTER)) > 0:
+                    await self._ended.wait(min(until_due, CLOCK_CHECK))
+                    continue
+                renewals = {
+                    done: job for done, job in renewals.items() if not done.is_set()
+                }
+                last_sent_at = self._sent_at
+                done = self._cluster.flag()
+                renew = partial(self._renew, endpoint, done)
+                renewals[done] = self._cluster.start(renew, "aspen-renewal")
+                await done.wait(ATTEMPT_SHARE * self._ttl)
+                if self._sent_at == last_sent_at:
+                    endpoint = next(endpoints)
+                    if done.is_set():
+                        await self._ended.wait(PAUSE)
+        finally:
+            for job in renewals.values():
+                job.cancel()
+
+    async def _renew(self, endpoint: Endpoint, done: Flag) -> None:
+        """A renewal that comes twice, or after the release, does no harm."""
+        sent_at = now()
+        seconds = LOST_AFTER * self._ttl
+        put = self._put(self._holder)
+        try:
+            await self._cluster.send_to(endpoint, put, Deadline(seconds), seconds, 0)
+        except Conflict:
+            self._end_as_taken()
+        except AspenError as error:
+            self._failed_renewals += 1
+            if self._failed_renewals == len(self._cluster.endpoints):
                 log.warning("cannot renew %r: %s", self.key, error)
-                await self._ended.wait(max(PAUSE, ATTEMPT_SHARE * self._ttl))
-            else:
-                with self._mutex:
-                    if self.is_held():
-                        self._sent_at = sent_at
+        else:
+            self._failed_renewals = 0
+            with self._mutex:
+                if self.is_held():
+                    self._sent_at = max(self._sent_at, sent_at)
+        finally:
+            done.set()
 
     async def _watch_key(self) -> None:
         """Notices a deleted or overwritten key sooner than the next renewal would."""

@@ -161,6 +161,18 @@ class Keys(WithClient):
             client = self.connect(endpoints, timeout=LONG)
             self.assertEqual(client.count(), 0)
 
+    @mock.patch("aspen_client._cluster.Cluster.send_to")
+    def test_each_repetition_of_a_slow_write_waits_longer(self, send_to):
+        async def take_5_seconds(endpoint, request, deadline, attempt_timeout, wait):
+            if attempt_timeout < 5:
+                raise endpoint.no_response(TimeoutError()) from TimeoutError()
+            return mock.Mock(body={"index": 7})
+
+        send_to.side_effect = take_5_seconds
+        client = self.connect([self.node.address] * 5, timeout=LONG)
+        self.assertEqual(client.put("k", "v"), 7)
+        self.assertEqual([call.args[3] for call in send_to.call_args_list], [2, 4, 8])
+
     def test_the_response_of_another_server_is_not_a_missing_key(self):
         for response in [(404, {}, b"<html>"), (200, {}, b"{}"), (200, {}, b"[1]")]:
             proxy = Proxy(self, self.node, lambda *_, response=response: response)

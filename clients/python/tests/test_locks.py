@@ -1,5 +1,7 @@
 """Locks. Their TTLs are long, and a test that needs time to pass moves the clock."""
 
+import json
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -7,9 +9,13 @@ from unittest import mock
 
 from aspen_client import Batch, Conflict, LockLost, Unavailable
 from both_clients import WithAsyncClient, WithClient
-from servers import GONE, LONG, Proxy, empty_node
+from servers import GONE, LONG, Proxy, empty_node, reserve_address
 
 TTL = 10_000
+
+
+def is_renewal(request):
+    return request.command == "PUT" and json.loads(request.body)["expect"] is not None
 
 
 class Locks(WithClient):
@@ -78,6 +84,49 @@ class Locks(WithClient):
             self.assertTrue(lock.is_held())
             self.assertEqual(next(watch).index, lock.fencing_token)
             self.assertIsNotNone(watch.poll())
+
+    def wait_for_renewal(self, lock):
+        end = time.monotonic() + LONG
+        self.skipped = 0.3 * TTL
+        while lock._lease._seconds_until(0.1) < 0:
+            self.assertLess(time.monotonic(), end, "the lock is not renewed")
+            time.sleep(0.01)
+
+    @mock.patch("aspen_client._lock.ATTEMPT_SHARE", 0.1 / TTL)
+    def test_a_slow_renewal_counts_although_another_has_been_sent(self):
+        renewals = []
+        is_overdue, ended = threading.Event(), threading.Event()
+        self.addCleanup(ended.set)
+
+        def respond_late_to_the_first(request, forward):
+            if is_renewal(request):
+                renewals.append(request)
+                if request is not renewals[0]:
+                    is_overdue.set()
+                    ended.wait()
+                    return None
+                is_overdue.wait()
+            return forward()
+
+        client = Proxy(self, self.node, respond_late_to_the_first).client
+        with client.lock("l", ttl=TTL) as lock:
+            self.wait_for_renewal(lock)
+
+    @mock.patch("aspen_client._lock.ATTEMPT_SHARE", 0.1 / TTL)
+    def test_a_renewal_passes_over_nodes_that_hang_or_are_down(self):
+        ended = threading.Event()
+        self.addCleanup(ended.set)
+
+        def hang_on_renewals(request, forward):
+            if is_renewal(request):
+                ended.wait()
+                return None
+            return forward()
+
+        hung = Proxy(self, self.node, hang_on_renewals).address
+        endpoints = [hung, reserve_address(self), self.node.address]
+        with self.connect(endpoints, timeout=LONG).lock("l", ttl=TTL) as lock:
+            self.wait_for_renewal(lock)
 
     def test_a_lock_is_lost_if_its_key_is_gone_with_the_history(self):
         def forget_history(request, forward):
