@@ -277,6 +277,8 @@ fn checks(
                 "the cluster has no leader, or this node does not reach it: {reasons}"
             )))
         }
+        // The error's own text is for a refused request.
+        Err(RequestError::Stalled(reason)) => Degraded.check(Some(reason.clone())),
         Err(error) => Degraded.check(Some(error.to_string())),
     });
     let wal = status.sizes.wal.map(|bytes| match bytes {
