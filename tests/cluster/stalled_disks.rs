@@ -74,7 +74,7 @@ fn assert_reports_stall(address: SocketAddr, id: u64) {
     let health = until(|| get(address, "/health"), reports_stall);
     assert_eq!(health.status, 503, "{health:?}");
     assert_eq!(health.json()["status"], "degraded", "{health:?}");
-    assert_eq!(get(address, "/readyz").status, 503);
+    until(|| get(address, "/readyz"), |ready| ready.status == 503);
     assert!(get(address, "/status").json()["disk_stalled"].is_string());
     let metrics = get(address, "/metrics").body;
     assert!(metrics.lines().any(|line| line == "aspen_disk_stalled 1"));

@@ -46,14 +46,17 @@ fn write_for(world: &mut World, id: u64, time: Duration) {
     }
 }
 
-/// For 20 s, every write and linearizable read through node `id` must succeed, in one term.
+/// For 20 s, every write and linearizable read through node `id` must succeed, in one term. The leader
+/// must be ready, because a load balancer may have no other node.
 fn assert_serves(world: &mut World, id: u64) {
     let status = |world: &World| world.machines[&id].node().unwrap().status();
     let before = status(world);
-    assert!(before.leader.is_some(), "there is no leader");
+    let leader = before.leader.expect("there is no leader");
     let end = world.sim.elapsed() + Duration::from_secs(20);
     while world.sim.elapsed() < end {
         world.execute(id, Command::Write(1), "a write hangs");
+        world.execute(leader, Command::CheckReadiness, "a probe hangs");
+        assert_eq!(world.machines[&leader].not_ready_reason(), None);
         world.execute(id, Command::TimeReads(1), "a read hangs");
     }
     let after = status(world);

@@ -34,6 +34,7 @@ use super::disk::vote_durability::Votes;
 use super::disk::write_gate::WriteGate;
 use super::error::report_storage_failure;
 use super::identity::records;
+use super::leader::leadership_transfer::is_leader;
 use super::leader::vote_lease::VoteLease;
 use super::network::factory::Network;
 use super::network::{self, Receiver};
@@ -278,13 +279,20 @@ impl Node {
 
     /// Checks that this node can serve a linearizable read now, and that its disk keeps up.
     ///
+    /// A leader with slow syncs is ready for as long as it takes writes. It would have given way to a
+    /// faster member, so a load balancer that dropped it might have no node left.
+    ///
     /// # Errors
     /// When the disk has stalled or is slow, the node cannot replicate, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
         self.require_servable(Consistency::Linearizable)
             .map_err(Corruption::into_public)?;
         let gate = &self.0.context.gate;
-        if let Some(reason) = gate.health().unresponsive() {
+        let mut health = gate.health();
+        if is_leader(&self.0.context.raft) && !health.hangs_long {
+            health.stall = None;
+        }
+        if let Some(reason) = health.unresponsive() {
             return Err(RequestError::Stalled(gate.with_node_id(reason)));
         }
         if let Some(reason) = self.0.context.peers.replication_stall() {

@@ -78,8 +78,7 @@ pub struct RaftStatus {
     pub full: Option<String>,
     /// Which lock of another process keeps entries from being applied, if so, and for how long.
     pub locked: Option<String>,
-    /// Describes a current or recent disk stall, or else a disk that is too slow for votes or
-    /// reads.
+    /// Describes a current or recent disk stall, or else a disk that is too slow for reads.
     pub stalled: Option<String>,
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,
