@@ -235,6 +235,9 @@ impl Operator {
         };
         file.members.insert(id, line_at(&machine.host));
         let mut request = REPLACE;
+        // After a restore, a learner keeps its role: its machine cannot tell that it was removed before.
+        let stays_learner =
+            machine.known.is_learner && machine.known.cluster_id != self.world.cluster_id;
         if self.rng.random_bool(0.7) {
             machine.running = Some(machine.stored.clone());
             if self.world.add_removed_member(at, asked) {
@@ -245,7 +248,7 @@ impl Operator {
             }
         }
         self.join(at, &file, request).unwrap();
-        self.wanted.insert(at, true);
+        self.wanted.insert(at, !stays_learner);
     }
 
     /// There are few names, so the operator often goes back to earlier ones.
