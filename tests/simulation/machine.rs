@@ -23,6 +23,8 @@ use tokio::time::{Instant, interval, sleep};
 use crate::clients::Clients;
 use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
+use crate::probes::{self, Probe};
+use crate::space;
 use aspen::migration::progress::NoObserver;
 
 const PORT: u16 = 7000;
@@ -38,7 +40,7 @@ const TIMED_READS: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of applied entries that stay in a log. So few that a node needs a snapshot after some
 /// seconds of downtime.
-const LOG_KEEP: u64 = 32 << 10;
+pub(crate) const LOG_KEEP: u64 = 32 << 10;
 
 /// What a machine is told to do.
 pub(crate) enum Command {
@@ -68,6 +70,10 @@ pub(crate) enum Command {
     BeginWrite(usize),
     /// Check what `/readyz` checks.
     CheckReadiness,
+    /// Check what `/readyz?restart` adds to that.
+    CheckRestart,
+    /// Begin this probe.
+    Probe(Arc<Mutex<Probe>>),
 }
 
 pub(crate) struct Machine {
@@ -155,6 +161,16 @@ impl Machine {
         self.disk.replace();
     }
 
+    /// Leaves no room even for deletes.
+    pub(crate) fn fill_disk(&self) {
+        space::fill(self.dir.lock().path());
+        // A thread measures the space in real time. A run is repeatable only if it waits for that.
+        let node = self.node().unwrap();
+        while node.status().full.is_none() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     pub(crate) fn contents(&self) -> Option<StateDigests> {
         self.state().contents
     }
@@ -169,7 +185,7 @@ impl Machine {
         self.state().acknowledged
     }
 
-    /// The result of the last [`Command::CheckReadiness`].
+    /// The result of the last [`Command::CheckReadiness`] or [`Command::CheckRestart`].
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
         self.state().not_ready_reason.clone()
     }
@@ -303,6 +319,11 @@ impl Machine {
                 let error = node.ready().await.err();
                 self.state().not_ready_reason = error.map(|error| error.to_string());
             }
+            Command::CheckRestart => {
+                let blocker = node.may_restart().await.unwrap();
+                self.state().not_ready_reason = blocker;
+            }
+            Command::Probe(probe) => drop(tokio::spawn(probes::run(probe, node.clone()))),
             Command::Stop | Command::Copy | Command::Switch => {}
         }
     }

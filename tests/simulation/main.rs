@@ -14,7 +14,8 @@
 //! ```
 //!
 //! The checks are those of `tests/linearizability`: each key's history is linearizable, no
-//! acknowledged write is lost, and in the end all nodes hold the same data.
+//! acknowledged write is lost, and in the end all nodes hold the same data. `liveness` has faults that
+//! never end.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 // Its `#[test]` takes the place of Rust's.
@@ -27,14 +28,17 @@ mod clock;
 mod coordination;
 mod disk;
 mod faults;
+mod liveness;
 mod log;
 mod machine;
 mod network;
+mod probes;
 mod random;
 mod run;
 mod slow_disks;
 mod slow_link;
 mod slow_member;
+mod space;
 mod wrong_mtu;
 
 use std::process::{Command, ExitCode, Output};
@@ -95,17 +99,55 @@ fn summary(output: &Output) -> Option<String> {
     line.map(str::to_owned)
 }
 
+fn soak_time() -> Option<Duration> {
+    number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes))
+}
+
+/// The seed that this process runs itself, if it does not start a child for each of several.
+fn only_seed() -> Option<u64> {
+    // A single seed injects only some of the faults, so a full run takes it as the first of several.
+    if soak_time().is_some() || std::env::var_os("ASPEN_TEST_ALL_CASES").is_some() {
+        return number(CHILD);
+    }
+    number(CHILD).or(number("ASPEN_TEST_SEED"))
+}
+
+/// Runs `test` on `count` seeds, or on as many as a soak has time for.
+fn run_seeds(test: &str, count: u64) {
+    let soak = soak_time();
+    let count = soak.map_or(count, |_| u64::MAX);
+    let (first, began) = (seed(), Instant::now());
+    let left = Mutex::new(first..first.saturating_add(count));
+    let failed = Mutex::new(Vec::new());
+    std::thread::scope(|scope| {
+        for _ in 0..AT_ONCE {
+            scope.spawn(|| {
+                while soak.is_none_or(|soak| began.elapsed() < soak) {
+                    let Some(seed) = left.lock().unwrap().next() else {
+                        return;
+                    };
+                    let output = child(test, seed);
+                    match (output.status.success(), summary(&output)) {
+                        (true, Some(summary)) => println!("{summary}"),
+                        _ => failed.lock().unwrap().push((seed, output)),
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    for (seed, output) in &failed {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        eprintln!("ASPEN_TEST_SEED={seed}:\n{}{errors}", printed(output));
+    }
+    let seeds = Vec::from_iter(failed.iter().map(|(seed, _)| seed));
+    assert!(seeds.is_empty(), "these seeds fail: {seeds:?}");
+}
+
 #[test]
 fn a_cluster_under_random_faults_is_linearizable() {
     const NAME: &str = "a_cluster_under_random_faults_is_linearizable";
-    let soak = number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
-    // A single seed injects only half of the faults, so a full run takes it as the first of several.
-    let alone = if soak.is_some() || std::env::var_os("ASPEN_TEST_ALL_CASES").is_some() {
-        None
-    } else {
-        number("ASPEN_TEST_SEED")
-    };
-    if let Some(seed) = number(CHILD).or(alone) {
+    if let Some(seed) = only_seed() {
         // Two seeds in a row inject every fault.
         let half = FAULTS.into_iter().skip(usize::from(seed % 2 == 1));
         let faults = Run {
@@ -121,30 +163,7 @@ fn a_cluster_under_random_faults_is_linearizable() {
     } else {
         2
     };
-    let count = soak.map_or(times(few, 4).into(), |_| u64::MAX);
-    let (first, began) = (seed(), Instant::now());
-    let left = Mutex::new(first..first.saturating_add(count));
-    let failed = Mutex::new(Vec::new());
-    std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
-            scope.spawn(|| {
-                while soak.is_none_or(|soak| began.elapsed() < soak) {
-                    let Some(seed) = left.lock().unwrap().next() else {
-                        return;
-                    };
-                    let output = child(NAME, seed);
-                    match (output.status.success(), summary(&output)) {
-                        (true, Some(summary)) => println!("{summary}"),
-                        _ => failed.lock().unwrap().push((seed, output)),
-                    }
-                }
-            });
-        }
-    });
-    if let Some((seed, output)) = failed.into_inner().unwrap().pop() {
-        let errors = String::from_utf8_lossy(&output.stderr);
-        panic!("ASPEN_TEST_SEED={seed}:\n{}{errors}", printed(&output));
-    }
+    run_seeds(NAME, times(few, 4).into());
 }
 
 #[test]

@@ -284,9 +284,13 @@ impl World {
         self.until(timeout_message, |_| machine.has_done(number));
     }
 
+    pub(crate) fn ask_clients_to_stop(&self) {
+        self.clients.stop.store(true, Ordering::Relaxed);
+    }
+
     /// Returns once the clients have their last responses.
     pub(crate) fn stop_clients(&mut self) {
-        self.clients.stop.store(true, Ordering::Relaxed);
+        self.ask_clients_to_stop();
         self.until("a request is never answered", |world| {
             world.clients.are_idle()
         });

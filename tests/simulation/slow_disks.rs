@@ -64,7 +64,7 @@ fn assert_serves(world: &mut World, id: u64) {
 }
 
 /// Healthy, as slow as is supported, steadily slow, or erratic.
-fn any_sync_time(world: &mut World) -> Range<u64> {
+pub(crate) fn any_sync_time(world: &mut World) -> Range<u64> {
     let shortest = world.rng.random_range(0..SLOWEST_SYNC_MS);
     match world.rng.random_range(0..5) {
         0 => QUICK,
@@ -171,5 +171,71 @@ fn elections_on_slow_disks_are_linearizable_across_power_cuts() {
                 .all(|machine| machine.node().is_some())
         });
         world.final_checks();
+    });
+}
+
+fn term(world: &World, id: u64) -> u64 {
+    world.machines[&id].node().unwrap().status().term
+}
+
+#[test]
+fn leadership_rests_if_no_quorum_has_better_disks() {
+    let faults: [fn(&mut World, u64, &[u64]); 4] = [
+        |world, _, _| slow_down(world, &world.ids(), 5_000),
+        |world, _, _| slow_down(world, &world.ids(), 12_000),
+        |world, _, _| {
+            world
+                .machines
+                .values()
+                .for_each(|machine| machine.fill_disk())
+        },
+        |world, _, followers| {
+            world.machines[&followers[0]].fill_disk();
+            off(world, followers[1], true);
+            off(world, followers[2], true);
+        },
+    ];
+    for fault in faults {
+        let five = Run {
+            nodes: Some(5),
+            ..Run::default()
+        };
+        simulate(seed(), five, move |world| {
+            world.stop_clients();
+            let leader = world.leader().unwrap();
+            let followers = Vec::from_iter(world.ids().into_iter().filter(|id| *id != leader));
+            let before = term(world, leader);
+            fault(world, leader, &followers);
+            write_for(world, leader, ELECTION_LIMIT);
+            assert_eq!(term(world, leader), before);
+        });
+    }
+}
+
+#[test]
+fn no_other_node_may_restart_while_a_follower_of_an_idle_cluster_cannot_store() {
+    on_cluster(seed(), Some(3), |world, leader, followers| {
+        world.machines[&followers[0]].fill_disk();
+        for (id, is_needed) in [(leader, true), (followers[0], false), (followers[1], true)] {
+            world.execute(id, Command::CheckRestart, "a probe hangs");
+            assert_eq!(world.machines[&id].not_ready_reason().is_some(), is_needed);
+        }
+    });
+}
+
+/// With openraft's `quorum_loss_probe_interval`, this would cost an election.
+#[test]
+fn a_leader_stays_after_a_pause_of_less_than_an_election_timeout() {
+    on_cluster(seed(), Some(3), |world, leader, followers| {
+        let before = term(world, leader);
+        for follower in followers {
+            world.sim.hold(address(leader), address(*follower));
+        }
+        world.pass(ELECTION * 3 / 4);
+        for follower in followers {
+            world.sim.release(address(leader), address(*follower));
+        }
+        world.pass(5 * ELECTION);
+        assert_eq!(term(world, leader), before);
     });
 }
