@@ -1,8 +1,11 @@
 //! The handles that a running node shares with its background tasks.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::disk::apply_blocked::ApplyCondition;
 use super::disk::write_gate::WriteGate;
@@ -11,6 +14,7 @@ use super::store::expiry_timers::ExpiryTimers;
 use super::store::purge_floor::PurgeFloor;
 use super::store::state_machine::Raft;
 use super::store::watch_history::WatchHistory;
+use crate::format::wire::report::Report;
 use crate::storage::StateMachine;
 use crate::storage::disk_reserve::Space;
 use crate::storage::log::Log;
@@ -31,5 +35,7 @@ pub(super) struct Context {
     pub(super) floor: PurgeFloor,
     pub(super) history: Arc<WatchHistory>,
     pub(super) timers: Arc<ExpiryTimers>,
+    /// The last report of each member that was asked for one; `None` if it did not answer.
+    pub(super) reports: Arc<Mutex<BTreeMap<u64, Option<Report>>>>,
     pub(super) election_timeout: Duration,
 }

@@ -106,6 +106,8 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
         |response| follows(&response.json()),
     );
     put(address, "through", "v");
+    // Its disk has hung for several election timeouts by now, and all that time it has heard its leader.
+    assert_eq!(cluster.logged(stuck, "is silent"), 0);
     drop(frozen);
     wait_until_healthy(address);
     assert_eq!(value(address, "through").as_deref(), Some("v"));

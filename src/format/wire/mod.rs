@@ -4,4 +4,5 @@
 pub(crate) mod api;
 pub(crate) mod member_settings;
 pub mod peer;
+pub(crate) mod report;
 pub mod write_result;

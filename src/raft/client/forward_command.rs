@@ -78,7 +78,7 @@ impl LeaderClient {
                 self.members()
             }
             Command::MayRestart(id) => {
-                let reason = members::restart_blocker(&self.context, id)?;
+                let reason = members::restart_blocker(&self.context, id).await?;
                 Ok(CommandOutcome::Restart(reason))
             }
         }

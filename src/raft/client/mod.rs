@@ -38,11 +38,12 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::linearizable_read::Linearizer;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::write_batcher::PendingWrite;
 use super::context::Context;
 use super::leader::leadership_transfer::is_established_leader;
+use super::leader::survey;
 use super::network::{CONNECT_TIME, PeerError};
 use super::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use super::types::from_log_id;
@@ -50,10 +51,14 @@ use super::{AppliedWrite, Consistency, RequestError};
 use crate::format::entry::Request;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Answer, Call};
+use crate::format::wire::report::Report;
 use crate::format::wire::write_result::WriteResult;
 
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// With faster syncs, a probe of readiness has the time to wait for two.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// Rounds for listings and watches at a time. Each may call every voter, and a thousand at once
 /// would delay the heartbeats.
@@ -234,18 +239,10 @@ impl LeaderClient {
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
             let round_began = Instant::now();
-            // Boxed, or the futures of the callers would nest deeper than the compiler allows.
-            let confirming = Box::pin(async {
-                match self.known_leader() {
-                    KnownLeader::Unknown => Ok(None),
-                    KnownLeader::Me => self.read_index(confirmation).await,
-                    KnownLeader::Other { id, address } => {
-                        self.request_read_index(id, &address, confirmation).await
-                    }
-                }
-            });
-            let confirmed = timeout(remaining(REQUEST_TIME), confirming).await;
-            match confirmed.unwrap_or(Err(RequestError::Timeout))? {
+            match self
+                .ask_for_read_index(confirmation, remaining(REQUEST_TIME))
+                .await?
+            {
                 Some(upto) => {
                     self.wait_until_applied(upto, remaining(REQUEST_TIME))
                         .await?;
@@ -261,6 +258,61 @@ impl LeaderClient {
                 }
                 None => self.wait_for_leader_change(remaining(time_limit)).await?,
             }
+        }
+    }
+
+    async fn ask_for_read_index(
+        &self,
+        confirmation: Confirmation,
+        time_limit: Duration,
+    ) -> Result<Option<LogId>, RequestError> {
+        // Boxed, or the futures of the callers would nest deeper than the compiler allows.
+        let confirming = Box::pin(async {
+            match self.known_leader() {
+                KnownLeader::Unknown => Ok(None),
+                KnownLeader::Me => self.read_index(confirmation).await,
+                KnownLeader::Other { id, address } => {
+                    self.request_read_index(id, &address, confirmation).await
+                }
+            }
+        });
+        let confirmed = timeout(time_limit, confirming).await;
+        confirmed.unwrap_or(Err(RequestError::Timeout))
+    }
+
+    /// Like [`Self::confirm`], but fails in an outage, and does not wait for a slow sync of this node.
+    pub(super) async fn confirm_ready(&self) -> Result<(), RequestError> {
+        let upto = self
+            .ask_for_read_index(Confirmation::Majority, REQUEST_TIME)
+            .await?;
+        let upto = upto.ok_or_else(|| self.no_leader_error())?;
+        if let Some(outage) = self.leaders_report().await.and_then(|report| report.outage) {
+            return Err(RequestError::Stalled(outage));
+        }
+        let only_sync_is_missing = async {
+            while self.context.condition.waits.lock().log.longest() < SLOW_SYNC
+                || !self.has_committed(upto)
+            {
+                sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            applied = self.wait_until_applied(upto, REQUEST_TIME) => applied,
+            () = only_sync_is_missing => Ok(()),
+        }
+    }
+
+    fn has_committed(&self, entry: LogId) -> bool {
+        let metrics = self.context.raft.metrics();
+        metrics.borrow_watched().local_committed >= Some(from_log_id(entry))
+    }
+
+    pub(super) async fn leaders_report(&self) -> Option<Report> {
+        match self.known_leader() {
+            KnownLeader::Unknown => None,
+            KnownLeader::Me => Some(survey::own_report(&self.context)),
+            KnownLeader::Other { id, .. } => Box::pin(survey::ask(&self.context, id, false)).await,
         }
     }
 
@@ -282,17 +334,6 @@ impl LeaderClient {
         // A lease would not count as a round for the others.
         let time_left = LEADER_WAIT_LIMIT.saturating_sub(began.elapsed());
         self.confirm(Confirmation::Majority, time_left).await
-    }
-
-    /// The state of this node's disk, as reported to peers. A node that is about to stop reports
-    /// that it can neither write nor lead.
-    pub(super) fn disk_state(&self) -> Answer {
-        let keeps_running = !self.context.condition.run.is_about_to_stop();
-        let can_replicate = self.context.peers.replication_stall().is_none();
-        Answer::Disk {
-            writes: keeps_running && self.context.gate.can_follow(),
-            leads: keeps_running && can_replicate && self.context.gate.can_lead(),
-        }
     }
 
     /// Returns once this node no longer leads and the local disk hangs. Writes that this node

@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::health::{HealthChannel, LOCK_TIME, Lock};
+use super::waits::Waits;
 use super::work_counter::WorkCounter;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
@@ -34,6 +36,7 @@ pub(crate) struct ApplyCondition {
     pub(crate) applying: WorkCounter,
     /// Counts the read transactions that `read_batcher` runs.
     pub(crate) reading: WorkCounter,
+    pub(crate) waits: Mutex<Waits>,
     pub(crate) run: RunState,
 }
 
@@ -45,6 +48,7 @@ impl ApplyCondition {
             corruption: Arc::default(),
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
+            waits: Mutex::default(),
             run: RunState::default(),
         }
     }

@@ -11,16 +11,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::raft::timing::LONG_HANG;
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{events, milliseconds};
 
 /// How long writes wait for another process's lock, counted from when the node noticed the lock. A
 /// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
 pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
-
-/// How long requests wait for a disk that completes nothing: more than two syncs of the slowest supported
-/// disk, and less than their own timeout.
-pub(crate) const LONG_HANG: Duration = Duration::from_secs(7);
 
 /// Shortest time between two messages about the reserve: free space may cross it again and again.
 const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,15 +35,9 @@ pub(crate) struct DiskHealth {
     pub(crate) stall: Option<Stall>,
     /// Set if the disk is too slow for reads. No write is refused for this.
     pub(crate) slow: Option<SlowReads>,
-    /// The Raft log or the state machine has pending work, and has completed none for half of the
-    /// stall timeout.
-    pub(crate) delayed: bool,
-    /// Like `delayed`, but for the Raft log alone.
-    pub(crate) log_delayed: bool,
-    /// Like `delayed`, but for the whole stall timeout, whatever the reason.
+    /// The Raft log or the state machine has pending work, and has completed none for the stall timeout,
+    /// whatever the reason.
     pub(crate) hangs: bool,
-    /// Like `delayed`, but for [`LONG_HANG`].
-    pub(crate) hangs_long: bool,
 }
 
 impl DiskHealth {
@@ -63,8 +54,7 @@ impl DiskHealth {
 
     /// The current stall, if its current wait is so long that requests no longer wait for the disk.
     pub(super) fn long_stall(&self) -> Option<&Stall> {
-        let is_long = |stall: &&Stall| stall.hangs && self.hangs_long;
-        self.stall.as_ref().filter(is_long)
+        self.stall.as_ref().filter(|stall| stall.hangs_long)
     }
 }
 
@@ -192,8 +182,17 @@ impl HealthChannel {
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_STALLED,
                 ASPEN_DATA_DIR = %dir,
-                "Writes to {dir} are blocked, and another node leads if one can: {stall}"
+                "Writes to {dir} are delayed, and a much faster node leads if there is one: {stall}"
             ),
+            // Once for each stall, because `waited` is its longest wait.
+            (Some(before), Some(stall)) if before.waited < LONG_HANG && stall.hangs_long => {
+                tracing::warn!(
+                    target: "aspen::storage",
+                    MESSAGE_ID = events::DISK_STALLED,
+                    ASPEN_DATA_DIR = %dir,
+                    "Writes to {dir} are blocked, and another node leads if one can: {stall}"
+                );
+            }
             (Some(stall), None) => tracing::info!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_ANSWERS,
@@ -259,22 +258,21 @@ pub(crate) struct Stall {
     pub(crate) part: &'static str,
     /// The longest wait since the stall began.
     pub(crate) waited: Duration,
-    /// Whether the disk hangs at the moment. A stall ends only some time after the last hang.
-    pub(crate) hangs: bool,
+    /// Whether the current wait has reached [`LONG_HANG`]. A shorter one may be a slow sync.
+    pub(crate) hangs_long: bool,
 }
 
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (part, seconds) = (self.part, self.waited.as_secs_f64());
-        match self.hangs {
-            true => write!(
-                f,
-                "the disk does not answer: {part} has waited for it for {seconds:.1} s"
-            ),
-            false => write!(
-                f,
-                "the disk is slow: {part} had to wait for it for {seconds:.1} s"
-            ),
-        }
+        let state = if self.hangs_long {
+            "does not answer"
+        } else {
+            "is slow"
+        };
+        write!(
+            f,
+            "the disk {state}: {part} has waited for it for {seconds:.1} s"
+        )
     }
 }

@@ -6,5 +6,6 @@ pub(crate) mod health;
 mod unapplied_writes;
 pub(crate) mod usage;
 pub(crate) mod vote_durability;
+pub(crate) mod waits;
 pub(crate) mod work_counter;
 pub(crate) mod write_gate;

@@ -1,5 +1,4 @@
-//! Decides from the disk's health and space whether a write may enter the log, and whether this
-//! node can lead or follow.
+//! Decides from the disk's health and space whether a write may enter the log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
 use super::unapplied_writes::UnappliedWrites;
+use crate::format::wire::report::Room;
 use crate::format::wire::write_result::WriteResult;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
@@ -199,17 +199,16 @@ impl WriteGate {
         has_room
     }
 
-    /// Whether this node could lead, as far as its disk is concerned.
-    pub(crate) fn can_lead(&self) -> bool {
-        let health = self.health();
-        let is_responsive = !health.delayed && health.stall.is_none() && health.lock.is_none();
-        let is_intact = self.condition.corruption.now().is_none();
-        is_intact && is_responsive && health.exhausted.is_none() && self.space.is_ample()
-    }
-
-    /// Whether this node's disk can store the entries that a leader sends.
-    pub(crate) fn can_follow(&self) -> bool {
-        let health = self.health();
-        !health.log_delayed && health.full().is_none()
+    pub(crate) fn room(&self, health: &DiskHealth) -> Room {
+        let is_stopping = self.condition.run.is_about_to_stop();
+        if is_stopping || health.exhausted.is_some() || !self.space.takes_deletes() {
+            Room::Nothing
+        } else if health.low.is_some() {
+            Room::Deletes
+        } else if self.space.is_ample() {
+            Room::Ample
+        } else {
+            Room::Writes
+        }
     }
 }

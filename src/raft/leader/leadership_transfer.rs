@@ -7,31 +7,20 @@
 //! If the successor fails during the transfer, the voters elect a leader after the usual timeout,
 //! and the old leader may stand, too. So a failed transfer never needs an operator.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::survey;
 use crate::format::wire::peer::{Answer, Call, Refusal};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
 use crate::raft::network::LocalNode;
 use crate::raft::store::state_machine::Raft;
-use crate::raft::types::{RaftLogId, Types, addresses, to_log_id};
-
-/// How many entries a voter may lack and still count as caught up. Under load some are always in
-/// flight, and replicating this many takes less time than an election.
-const MAX_LAG: u64 = 1_000;
-
-/// For how many election timeouts a voter may be silent and still count as reachable. It answers
-/// several heartbeats in one timeout.
-const MAX_SILENCE: u32 = 1;
-
-/// How much longer than that a voter may take to acknowledge entries, which it must sync.
-const SYNC_TIME: Duration = Duration::from_millis(500);
+use crate::raft::types::{RaftLogId, Types, to_log_id};
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. An election normally takes less than two timeouts.
@@ -121,7 +110,7 @@ pub(crate) fn known_leader(
 }
 
 /// How long a transfer may take.
-pub(crate) fn transfer_time(election_timeout: Duration) -> Duration {
+fn transfer_time(election_timeout: Duration) -> Duration {
     (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
 }
 
@@ -134,36 +123,7 @@ pub(crate) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration>
 
 /// Whether a member counts as reachable after this `silence`; false if it has never answered.
 pub(super) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
-    silence.is_some_and(|silence| silence <= MAX_SILENCE * election_timeout)
-}
-
-/// Why the leader considers a member unreachable or behind; `None` if it is neither.
-pub(super) fn unavailable_reason(
-    context: &Context,
-    metrics: &RaftMetrics<Types>,
-    id: u64,
-) -> Option<String> {
-    let election_timeout = context.election_timeout;
-    match silence(metrics, id) {
-        Some(silence) if silence <= MAX_SILENCE * election_timeout => {}
-        Some(silence) => {
-            let seconds = silence.as_secs_f64();
-            return Some(format!("node {id} was last heard of {seconds:.1} s ago"));
-        }
-        None => return Some(format!("node {id} has not been heard of")),
-    }
-    let next = matched(metrics, id).map_or(0, |id| id.index() + 1);
-    let end = metrics.last_log_index.map_or(0, |last| last + 1);
-    let lag = end.saturating_sub(next);
-    // A member whose disk hangs still responds to heartbeats.
-    let waited = context.peers.append_latency().current_wait(id);
-    if lag > 0 && waited > MAX_SILENCE * election_timeout + SYNC_TIME {
-        let seconds = waited.as_secs_f64();
-        return Some(format!("node {id} has stored no entry for {seconds:.1} s"));
-    }
-    // However few they are, purged entries come only with a snapshot, which may have to wait.
-    let needs_snapshot = metrics.purged.as_ref().is_some_and(|it| next <= it.index());
-    (lag > MAX_LAG || needs_snapshot).then(|| format!("node {id} lacks {lag} entries"))
+    silence.is_some_and(|silence| silence <= election_timeout)
 }
 
 /// The successor: `to`, or else the voter with the most entries, if possible one whose recent syncs
@@ -175,11 +135,12 @@ fn choose_successor(
     to: Option<u64>,
     excluded: &BTreeSet<u64>,
 ) -> Result<u64, Refusal> {
+    let progress = survey::progress(context);
     let unavailable_reason = |id| match excluded.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk is slow or takes no writes"
         )),
-        false => unavailable_reason(context, metrics, id),
+        false => progress.unavailable_reason(id),
     };
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     if let Some(id) = to {
@@ -202,8 +163,7 @@ fn choose_successor(
             Some(reason) => reasons.push(reason),
         }
     }
-    let latency = context.peers.append_latency();
-    let rank = |id: &u64| (!latency.was_slow(*id), matched(metrics, *id));
+    let rank = |id: &u64| (!progress.is_slow(*id), matched(metrics, *id));
     let successor = available.into_iter().max_by_key(rank);
     successor.ok_or_else(|| {
         let reasons = reasons.join("; ");
@@ -230,9 +190,14 @@ async fn wait_for_successor(
             // Ask the successor first: it may have died since its last response. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) => {
-                let mut asked = addresses(&metrics.membership_config);
-                asked.retain(|member, _| *member == successor);
-                if let Some((_, leads)) = writable_nodes(context, asked).await.pop() {
+                let asked = context
+                    .peers
+                    .call(successor, "", &Call::Disk, election_timeout / 2);
+                if let Ok(Answer::Disk {
+                    writes: true,
+                    leads,
+                }) = asked.await
+                {
                     if leads || to.is_some() {
                         return Ok((successor, metrics));
                     }
@@ -254,67 +219,10 @@ async fn wait_for_successor(
     }
 }
 
-/// Asks `nodes` about their disks, and waits for half an election timeout at most. Returns a pair
-/// for each node whose disk accepts writes: its id, and whether it could lead.
-async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<(u64, bool)> {
-    let (peers, time_limit) = (&context.peers, context.election_timeout / 2);
-    let asked = nodes.into_iter().map(|(id, address)| async move {
-        match peers.call(id, &address, &Call::Disk, time_limit).await {
-            Ok(Answer::Disk { writes, leads }) if writes => Some((id, leads)),
-            _ => None,
-        }
-    });
-    join_all(asked).await.into_iter().flatten().collect()
-}
-
-/// Asks another voter to lead, but only if a majority of the voters can store writes without this
-/// node. Returns whether it asked a voter, and does not wait for the result. If the transfer fails,
-/// the other voters elect a leader. Only voters that are `eligible` count.
-pub(crate) async fn try_transfer(context: &Context, eligible: impl Fn(u64) -> bool) -> bool {
-    let metrics = context.raft.metrics().borrow_watched().clone();
-    let membership = &metrics.membership_config;
-    let mut available = addresses(membership);
-    available.retain(|id, _| {
-        let is_voter = membership.voter_ids().any(|voter| voter == *id);
-        *id != metrics.id && is_voter && unavailable_reason(context, &metrics, *id).is_none()
-    });
-    let mut writable = writable_nodes(context, available).await;
-    writable.retain(|(id, _)| eligible(*id));
-    try_transfer_among(context, &metrics, &writable).await
-}
-
 /// Whether `nodes` are a majority of the voters; of both sets while the voters change.
 pub(crate) fn is_quorum(metrics: &RaftMetrics<Types>, nodes: &BTreeSet<u64>) -> bool {
     let mut sets = metrics.membership_config.get_joint_config().iter();
     sets.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
-}
-
-/// [`try_transfer`] for a caller that has asked the other voters. `writable` has those whose disks accept
-/// writes, and whether each could lead.
-pub(crate) async fn try_transfer_among(
-    context: &Context,
-    metrics: &RaftMetrics<Types>,
-    writable: &[(u64, bool)],
-) -> bool {
-    let mut storing: BTreeSet<u64> = writable.iter().map(|(id, _)| *id).collect();
-    // A node with a corrupt state machine still stores entries.
-    if context.condition.corruption.now().is_some() && context.gate.can_follow() {
-        storing.insert(metrics.id);
-    }
-    if !is_quorum(metrics, &storing) {
-        return false;
-    }
-    let candidates = writable.iter().filter(|(_, leads)| *leads);
-    let candidates = candidates.map(|(id, _)| *id);
-    let Some(successor) = candidates.max_by_key(|id| matched(metrics, *id)) else {
-        return false;
-    };
-    tracing::info!(
-        target: "aspen::raft::leadership_transfer",
-        "Handing leadership over to node {successor}, whose disk accepts writes"
-    );
-    let trigger = context.raft.trigger();
-    trigger.transfer_leader(successor).await.is_ok()
 }
 
 /// Hands leadership over to node `to`, or else to the available voter with the most entries.

@@ -19,8 +19,9 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leadership_transfer::{
-    self, is_established_leader, leader_metrics, matched, require_member, unavailable_reason,
+    self, is_established_leader, leader_metrics, matched, require_member,
 };
+use super::survey;
 use crate::format::wire::peer::{MemberState, Refusal};
 use crate::raft::Member;
 use crate::raft::context::Context;
@@ -120,24 +121,14 @@ pub(crate) fn with_reachable(
     members.collect()
 }
 
-/// Returns one reason for each of `nodes` that is unreachable or behind. Skips the leader itself.
-fn unavailable(
-    context: &Context,
-    metrics: &ConsensusMetrics,
-    nodes: &BTreeSet<u64>,
-) -> Vec<String> {
-    let followers = nodes.iter().filter(|id| **id != metrics.id);
-    let reasons = followers.filter_map(|id| unavailable_reason(context, metrics, *id));
-    reasons.collect()
-}
-
 /// Why these voters could not form a quorum now; `None` if they could.
-fn quorum_blocker(
-    context: &Context,
-    metrics: &ConsensusMetrics,
-    voters: &BTreeSet<u64>,
-) -> Option<String> {
-    let reasons = unavailable(context, metrics, voters);
+fn quorum_blocker(context: &Context, voters: &BTreeSet<u64>) -> Option<String> {
+    let progress = survey::progress(context);
+    let reasons = Vec::from_iter(
+        voters
+            .iter()
+            .filter_map(|id| progress.unavailable_reason(*id)),
+    );
     let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
     (available < majority).then(|| {
@@ -153,7 +144,8 @@ fn quorum_blocker(
 async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        match quorum_blocker(context, &leader_metrics(&context.raft)?, voters) {
+        leader_metrics(&context.raft)?;
+        match quorum_blocker(context, voters) {
             None => return Ok(()),
             Some(reason) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * context.election_timeout => {
                 return Err(Refusal::Refused(reason));
@@ -164,7 +156,7 @@ async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<()
 }
 
 /// Why node `id` must not restart now; `None` if it may.
-pub(crate) fn restart_blocker(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
+pub(crate) async fn restart_blocker(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
     let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
     if is_changing(&metrics) {
@@ -179,7 +171,16 @@ pub(crate) fn restart_blocker(context: &Context, id: u64) -> Result<Option<Strin
             others.len()
         )));
     }
-    let reasons = unavailable(context, &metrics, &others);
+    // A silent member would only delay the response.
+    let mut progress = survey::progress(context);
+    if others.iter().all(|id| progress.is_reachable(*id)) {
+        progress = survey::fresh_progress(context, others.clone(), false).await;
+    }
+    let reasons = Vec::from_iter(
+        others
+            .iter()
+            .filter_map(|id| progress.unreliable_reason(*id)),
+    );
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
@@ -268,7 +269,8 @@ async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
     let raft = &context.raft;
     let began = Instant::now();
     loop {
-        let Some(mut reason) = unavailable_reason(context, &leader_metrics(raft)?, id) else {
+        require_member(&leader_metrics(raft)?, id)?;
+        let Some(mut reason) = survey::progress(context).unavailable_reason(id) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {

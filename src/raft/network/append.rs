@@ -14,6 +14,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -31,7 +32,7 @@ use super::message_checks::{
     adoptable_vote, implausible, is_outdated, reverted_entry, rewritten_entry,
 };
 use super::peer_error::encode_for;
-use super::{APPEND_TIME, Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
+use super::{Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::advice::{NodeState, next_step};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
@@ -81,12 +82,6 @@ struct Pending {
     sent: Instant,
 }
 
-impl Pending {
-    fn has_entries(&self) -> bool {
-        self.last != self.prev
-    }
-}
-
 /// The leader's end.
 struct AppendSender<S> {
     peers: Peers,
@@ -98,22 +93,20 @@ struct AppendSender<S> {
     pending_bytes: usize,
     /// The time of the last response, or the last time at which no append was pending.
     last_progress: Instant,
+    /// How long a response may take while no data flows.
+    time_limit: Duration,
 }
 
 /// Sends the appends of `input` to a peer. The results end after the first append that fails or is
 /// refused.
-pub(crate) fn stream<'s, S>(peers: Peers, link: Link, input: S) -> Results<'s>
+pub(crate) fn stream<'s, S>(peers: Peers, link: Link, input: S, time_limit: Duration) -> Results<'s>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
     let (sender, mut receiver) = mpsc::channel(1);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let stream_link = link.clone();
-    let opened = async move {
-        stream_link
-            .stream(grpc::APPEND, messages, APPEND_TIME)
-            .await
-    };
+    let opened = async move { stream_link.stream(grpc::APPEND, messages, time_limit).await };
     let sending = AppendSender {
         responses: AppendResponses::Awaited(Box::pin(opened)),
         peers,
@@ -122,6 +115,7 @@ where
         pending: VecDeque::new(),
         pending_bytes: 0,
         last_progress: Instant::now(),
+        time_limit,
     };
     stream::unfold(Some(sending), |sending| async {
         let mut sending = sending?;
@@ -163,7 +157,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         let bytes = self.pending.front().map_or(0, |oldest| oldest.bytes);
         self.peers
             .traffic()
-            .deadline(self.last_progress, APPEND_TIME, bytes)
+            .deadline(self.last_progress, self.time_limit, bytes)
     }
 
     /// Until when the next append waits, unless a response comes first.
@@ -197,10 +191,6 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         if self.pending.is_empty() {
             self.last_progress = sent;
         }
-        if last.is_some() {
-            let latency = self.peers.append_latency();
-            latency.record_request(self.link.id(), sent);
-        }
         self.pending_bytes += message.len();
         self.pending.push_back(Pending {
             vote: append.vote,
@@ -232,11 +222,6 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         self.pending_bytes -= pending.bytes;
         self.last_progress = Instant::now();
         let id = self.link.id();
-        if pending.has_entries() {
-            let more_are_pending = self.pending.iter().any(Pending::has_entries);
-            let latency = self.peers.append_latency();
-            latency.record_response(id, pending.sent, more_are_pending);
-        }
         Ok(Some(match response {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {

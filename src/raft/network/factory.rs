@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use openraft::OptionalSend;
 use openraft::alias::VoteOf;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::BasicNode;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -18,13 +18,15 @@ use tokio::time::{Instant, sleep};
 
 use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
-use super::{Link, PeerError, Peers, append, rpc_error, snapshot};
+use super::{APPEND_TIME, Link, PeerError, Peers, append, rpc_error, snapshot};
 use crate::format::wire::peer::{Answer, Call, Candidacy, Transferred};
 use crate::raft::disk::vote_durability::Votes;
+use crate::raft::error::report_storage_failure;
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::{RaftSnapshot, SnapshotData};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::storage::StorageError;
+use crate::telemetry::events;
 
 /// The pause after a snapshot has found no room: openraft would ask for the next one at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
@@ -34,6 +36,10 @@ const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
 /// How long a candidate waits for a vote, which the voter must sync first. The wait delays no later election.
 const VOTE_TIME: Duration = Duration::from_secs(30);
+
+/// A heartbeat is given up after so many intervals, because openraft sends no other until then. A follower
+/// whose disk hangs before its vote is durable never responds, and would take its leader for dead.
+const HEARTBEAT_INTERVALS: u32 = 4;
 
 /// Creates openraft's clients for peers.
 pub(crate) struct Network {
@@ -115,6 +121,25 @@ impl Peer {
         }
     }
 
+    /// Reports why no snapshot could be made for this peer.
+    async fn snapshot_failed(&self, error: StorageError) -> StreamingError<Types> {
+        if !error.is_full() {
+            let error = report_storage_failure(error);
+            return StreamingError::Unreachable(Unreachable::new(&error));
+        }
+        let (id, refusals) = (self.id, &self.peers.local().refusals);
+        if let Some(reason) = refusals.line_for(&format!("snapshot for {id}"), &error.to_string()) {
+            tracing::warn!(
+                target: "aspen::raft::network::snapshot",
+                MESSAGE_ID = events::SNAPSHOT_FAILED,
+                ASPEN_MEMBER = id,
+                "Node {id} stays behind until this node has room for its snapshot: {reason}"
+            );
+        }
+        sleep(NO_ROOM_PAUSE).await;
+        StreamingError::Unreachable(Unreachable::new(&error))
+    }
+
     fn unexpected_response(&self, response: &Answer) -> RPCError<Types> {
         rpc_error(PeerError::InvalidResponse {
             id: self.id,
@@ -155,13 +180,15 @@ impl RaftNetworkV2<Types> for Peer {
             };
             // Heartbeats keep the shared connection open too, because reads use it.
             let mut link = self.link(&option).await?;
+            let mut time_limit = APPEND_TIME;
             if let Some(separate) = &mut self.heartbeat_link {
+                time_limit = HEARTBEAT_INTERVALS * option.hard_ttl();
                 link = separate
                     .get(&self.peers, self.id, &self.address)
                     .unwrap_or(link);
             }
             let input = stream::iter([first]).chain(input);
-            Ok(append::stream(self.peers.clone(), link, input))
+            Ok(append::stream(self.peers.clone(), link, input, time_limit))
         }
         .boxed()
     }
@@ -204,13 +231,10 @@ impl RaftNetworkV2<Types> for Peer {
             self.link(&option).await.map_err(StreamingError::from)?;
             let (sending, began) = (self.snapshot_files.count_as_sending(), Instant::now());
             let copy = self.snapshot_files.make().await;
-            if copy.as_ref().is_err_and(StorageError::is_full) {
-                sleep(NO_ROOM_PAUSE).await;
-            }
-            let copy = copy.map_err(|error| {
-                let error = crate::raft::error::report_storage_failure(error);
-                StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))
-            })?;
+            let copy = match copy {
+                Ok(copy) => copy,
+                Err(error) => return Err(self.snapshot_failed(error).await),
+            };
             let vote = to_vote(&vote);
             let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
             let peer_vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;

@@ -36,6 +36,8 @@ pub(crate) const READ: &str = "/aspen.Peer/Read";
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
 /// The question for the fingerprints of a member's tokens: the key for them, with one response.
 pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
+/// The question for a member's progress: whether to add whom it reaches, with one response.
+pub(crate) const REPORT: &str = "/aspen.Peer/Report";
 /// The stream of empty messages with which both ends report that data arrives: see `keep_alive`.
 pub(crate) const RECEIPTS: &str = "/aspen.Peer/Receipts";
 

@@ -32,7 +32,6 @@
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
-mod append_latency;
 pub(crate) mod factory;
 pub(super) mod grpc;
 pub(super) mod handshake;

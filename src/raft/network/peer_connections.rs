@@ -18,7 +18,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
-use super::append_latency::AppendLatency;
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::keep_alive::{self, PING_INTERVAL, PING_TIMEOUT, Receipts};
@@ -146,7 +145,6 @@ struct PeerConnections {
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
     traffic: Traffic,
-    append_latency: AppendLatency,
     /// The followers whose loss of acknowledged entries has been reported.
     lost_entries: Mutex<BTreeSet<u64>>,
     /// The last entry that each follower has acknowledged, and this node's vote at that time.
@@ -187,7 +185,6 @@ impl Peers {
             slots: Mutex::default(),
             reachability: Reachability::default(),
             traffic: Traffic::default(),
-            append_latency: AppendLatency::default(),
             lost_entries: Mutex::default(),
             acknowledged: Mutex::default(),
             replication_stall: Mutex::default(),
@@ -200,10 +197,6 @@ impl Peers {
 
     pub(crate) fn traffic(&self) -> &Traffic {
         &self.0.traffic
-    }
-
-    pub(crate) fn append_latency(&self) -> &AppendLatency {
-        &self.0.append_latency
     }
 
     /// Why this node's entries cannot reach a quorum, if `tasks::replication_stall` has found that.
@@ -339,6 +332,13 @@ impl Peers {
     ) -> Result<Link, PeerError> {
         let address = self.address(id, fallback_address);
         Ok(self.connect(id, &address).await?.link)
+    }
+
+    /// A new connection for a probe, whose failure is not logged.
+    pub(crate) async fn new_link(&self, id: u64) -> Option<Link> {
+        let address = self.address(id, "");
+        let dialed = timeout(CONNECT_TIME, self.dial(id, &address)).await;
+        Some(dialed.ok()?.ok()?.link)
     }
 
     /// Records the incarnation of member `id`, and learns its session. Connects only if one of them

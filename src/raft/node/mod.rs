@@ -22,8 +22,8 @@ use tokio::time::timeout;
 
 pub use self::status::RaftStatus;
 pub use self::watcher::{Watch, WatchError};
+use super::client::LeaderClient;
 use super::client::read_batcher::Reads;
-use super::client::{Confirmation, LeaderClient};
 use super::context::Context;
 use super::corruption::actions::{repair, scrub};
 use super::corruption::backup_reach::BackupReach;
@@ -55,6 +55,7 @@ use super::tasks::periodic_comparison::{self, ComparisonState};
 use super::tasks::{
     accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
 };
+use super::timing::{LONG_HANG, TOO_SLOW};
 use super::types::to_log_id;
 use super::{
     BackupFile, Consistency, Corruption, RecoveryRecord, RequestError, ServeError, SnapshotDone,
@@ -167,6 +168,7 @@ impl Node {
             floor,
             history,
             timers,
+            reports: Arc::default(),
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
@@ -277,29 +279,32 @@ impl Node {
         Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
     }
 
-    /// Checks that this node can serve a linearizable read now, and that its disk keeps up.
-    ///
-    /// A leader with slow syncs is ready for as long as it takes writes. It would have given way to a
-    /// faster member, so a load balancer that dropped it might have no node left.
+    /// Checks that this node can serve linearizable reads and writes now, however slowly.
     ///
     /// # Errors
-    /// When the disk has stalled or is slow, the node cannot replicate, or a read cannot be confirmed.
+    /// When the disk hangs, the node cannot replicate, a read cannot be confirmed, or the leader has been
+    /// unable to write for long.
     pub async fn ready(&self) -> Result<(), RequestError> {
         self.require_servable(Consistency::Linearizable)
             .map_err(Corruption::into_public)?;
-        let gate = &self.0.context.gate;
-        let mut health = gate.health();
-        if is_leader(&self.0.context.raft) && !health.hangs_long {
+        let context = &self.0.context;
+        // A leader would have given way to a better member, so a load balancer may have no other node.
+        let limit = if is_leader(&context.raft) {
+            LONG_HANG
+        } else {
+            TOO_SLOW
+        };
+        let mut health = context.gate.health();
+        if context.condition.waits.lock().for_disk() < limit {
             health.stall = None;
         }
         if let Some(reason) = health.unresponsive() {
-            return Err(RequestError::Stalled(gate.with_node_id(reason)));
+            return Err(RequestError::Stalled(context.gate.with_node_id(reason)));
         }
-        if let Some(reason) = self.0.context.peers.replication_stall() {
+        if let Some(reason) = context.peers.replication_stall() {
             return Err(RequestError::Stalled(reason));
         }
-        let majority = Confirmation::Majority;
-        self.0.client.confirm(majority, Duration::ZERO).await
+        self.0.client.confirm_ready().await
     }
 
     /// The last applied entry.

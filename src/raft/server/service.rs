@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use openraft::alias::VoteOf;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -29,10 +30,11 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::corruption::actions::{forwarded_read, repair_snapshot};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
-use crate::raft::leader::core_state;
 use crate::raft::leader::vote_lease::VoteLease;
+use crate::raft::leader::{core_state, survey};
 use crate::raft::network::grpc::{
-    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, RECEIPTS, SETTINGS, SNAPSHOT, TOKENS,
+    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, RECEIPTS, REPORT, SETTINGS, SNAPSHOT,
+    TOKENS,
 };
 use crate::raft::network::keep_alive::Receipts;
 use crate::raft::network::message_checks::implausible;
@@ -99,6 +101,7 @@ impl StreamingService<Bytes> for Rpc {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
+                REPORT => return Ok(tonic::Response::new(service.report(messages).await?)),
                 RECEIPTS => {
                     let receipts = receipts.respond(messages, service.peers.traffic().clone());
                     return Ok(tonic::Response::new(receipts.take_until(closing).boxed()));
@@ -200,10 +203,7 @@ impl Service {
         // Free the encoded message now. Otherwise a write of several megabytes would be in memory
         // twice until it is answered.
         drop(message);
-        let response = self.execute(from, call).await?;
-        let response = encode(&response).map_err(|error| Status::internal(error.to_string()))?;
-        let response = futures_util::future::ready(Ok(response.into()));
-        Ok(Box::pin(futures_util::stream::once(response)))
+        single_response(&self.execute(from, call).await?)
     }
 
     /// Answers a node that is no member, too: a new member is asked before it knows the others.
@@ -213,15 +213,19 @@ impl Service {
         let Some(settings) = self.settings.own_settings() else {
             return Err(Status::unimplemented("this node has no API"));
         };
-        let response = encode(&settings).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
+        single_response(&settings)
     }
 
     async fn tokens(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
         let key = messages.message().await?.unwrap_or_default();
-        let response = encode(&self.settings.own_tokens(&key))
-            .map_err(|error| Status::internal(error.to_string()))?;
-        Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
+        single_response(&self.settings.own_tokens(&key))
+    }
+
+    async fn report(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
+        let question = messages.message().await?.unwrap_or_default();
+        let with_reach =
+            decode(&question).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        single_response(&survey::respond(&self.leader.context, with_reach).await)
     }
 
     /// Refuses the call if node `from` is not a member. The response has the log index of the
@@ -323,7 +327,7 @@ impl Service {
                 read_index(self.leader.read_index_for(from, vote).await)
             }
             Call::LastVote => Ok(Answer::LastVote(self.leader.last_vote())),
-            Call::Disk => Ok(self.leader.disk_state()),
+            Call::Disk => Ok(survey::disk_state(&self.leader.context)),
             Call::DigestsAt(index) => Ok(Answer::Digests(self.comparison.poll_digests(index))),
             Call::Compared(result) => {
                 self.comparison.record_result(result);
@@ -386,6 +390,11 @@ impl Service {
         self.local().refusals.log_invalid_message(from, what);
         Status::invalid_argument(what)
     }
+}
+
+fn single_response(response: &impl Serialize) -> Result<MessageStream, Status> {
+    let response = encode(response).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
 }
 
 fn voted(response: &VoteResponse<Types>) -> Answer {

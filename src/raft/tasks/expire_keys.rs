@@ -49,7 +49,14 @@ async fn run_clock(leader: &LeaderClient, (save_at, interval): &mut (Instant, Du
             Some(how) => leader.confirm(how, Duration::ZERO).await.is_ok(),
             None => true,
         };
-        if has_majority && gate.refusal().is_none() {
+        // Heartbeats go on while nothing commits, so only the leader's report shows that the cluster works.
+        let works = has_majority
+            && gate.refusal().is_none()
+            && leader
+                .leaders_report()
+                .await
+                .is_some_and(|report| !report.is_paused);
+        if works {
             timers.confirm();
             if Instant::now() >= *save_at {
                 timers.save(&leader.context.log);

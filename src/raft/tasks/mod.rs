@@ -7,6 +7,7 @@ pub(crate) mod cluster_id;
 pub(crate) mod compare_settings;
 pub(crate) mod disk_stall;
 pub(crate) mod expire_keys;
+mod give_way;
 pub(crate) mod log_compaction;
 pub(crate) mod membership_watcher;
 pub(crate) mod own_lag;

@@ -8,12 +8,9 @@
 //!    when all its bytes are stuck behind a lost packet, but not for a slow link or disk (`keep_alive`).
 //! 3. On new connections, small messages arrive, but large ones reach no quorum.
 //!
-//! The leader then gives way under the same conditions as for a stalled disk. Its successor lacks the
-//! waiting entries, so the transfer itself fails. But a transfer ends heartbeats and lease reads for good,
-//! and the other voters hold an ordinary election.
-//!
-//! The stall lasts until large messages reach a quorum again. Until then the node is not ready and does not
-//! offer to lead, so leadership does not go round in circles if all links are bad.
+//! The leader then gives way (`give_way`). The stall lasts until large messages reach a quorum again. Until
+//! then the node is not ready and does not offer to lead, so leadership does not go round in circles if all
+//! links are bad.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,24 +18,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, RaftMetrics, ServerState};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::raft::context::Context;
-use crate::raft::leader::leadership_transfer::{
-    is_quorum, known_leader, time_without_majority, try_transfer_among,
-};
+use crate::raft::leader::leadership_transfer::{is_quorum, time_without_majority};
 use crate::raft::network::Link;
-use crate::raft::network::probe::{Probed, probe};
+use crate::raft::network::probe::gets_large_packets;
 use crate::raft::types::Types;
 use crate::telemetry::events;
 
 const TARGET: &str = "aspen::raft::network";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// For how many election timeouts without a leader a stalled node leaves the election to the others. That
-/// is enough for several rounds of votes.
-const HOLD_BACK_TIMEOUTS: u32 = 6;
 
 /// Entries that wait for a quorum.
 struct Backlog {
@@ -109,18 +100,13 @@ impl Monitor {
         let (metrics, peers) = (self.metrics(), self.context.peers.clone());
         let mut others: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         others.remove(&metrics.id);
-        let probes = join_all(others.into_iter().map(|id| probe(&peers, id))).await;
-        let probes: Vec<Probed> = probes.into_iter().flatten().collect();
+        let probes = join_all(others.iter().map(|id| gets_large_packets(&peers, *id))).await;
         let (mut reached, mut missed) = (BTreeSet::from([metrics.id]), Vec::new());
-        let mut writable = Vec::new();
-        for peer in probes {
-            if peer.gets_large_packets {
-                reached.insert(peer.id);
-            } else {
-                missed.push(format!("node {}", peer.id));
-            }
-            if peer.can_write {
-                writable.push((peer.id, peer.can_lead));
+        for (id, probe) in others.into_iter().zip(probes) {
+            match probe {
+                Some(true) => _ = reached.insert(id),
+                Some(false) => missed.push(format!("node {id}")),
+                None => {}
             }
         }
         if is_quorum(&metrics, &reached) {
@@ -130,9 +116,6 @@ impl Monitor {
             peers.replace_replication_stall(None);
         } else if !missed.is_empty() && self.suspects_stall() {
             self.report_stall(&missed.join(" and "));
-            if try_transfer_among(&self.context, &self.metrics(), &writable).await {
-                self.backlog = None;
-            }
         }
     }
 
@@ -162,28 +145,5 @@ impl Monitor {
                 "Large packets reach a quorum again, so this node may lead"
             );
         }
-    }
-}
-
-/// Keeps a stalled node from standing for election: it has the longest log, and would win. If the others
-/// elect nobody, the node stands after all, because a stalled leader is better than none.
-#[derive(Default)]
-pub(super) struct ElectionHold {
-    leaderless_since: Option<Instant>,
-}
-
-impl ElectionHold {
-    /// Must be called several times in each election timeout.
-    pub(super) fn applies(&mut self, context: &Context) -> bool {
-        let (peers, election_timeout) = (&context.peers, context.election_timeout);
-        let is_stalled = peers.replication_stall().is_some();
-        let metrics = context.raft.metrics();
-        let leader = || known_leader(&metrics.borrow_watched(), peers.local(), election_timeout);
-        if !is_stalled || leader().is_some() {
-            self.leaderless_since = None;
-            return is_stalled;
-        }
-        let since = self.leaderless_since.get_or_insert_with(Instant::now);
-        since.elapsed() < HOLD_BACK_TIMEOUTS * election_timeout
     }
 }

@@ -150,7 +150,12 @@ async fn send_heartbeat(leader: &Peers, to: u64, term: u64) -> bool {
         entries: Vec::new(),
     };
     let link = leader.link(to, "", TIMEOUT).await.unwrap();
-    let mut responses = append::stream(leader.clone(), link, stream::iter([heartbeat]));
+    let mut responses = append::stream(
+        leader.clone(),
+        link,
+        stream::iter([heartbeat]),
+        Duration::from_secs(10),
+    );
     responses.next().await.unwrap().unwrap().is_ok()
 }
 

@@ -1,0 +1,88 @@
+//! How long a node has waited for work to complete. `tasks::disk_stall` measures it.
+
+use std::time::Duration;
+
+use crate::storage::Work;
+
+/// A wait is remembered for one to two of these periods, so a slow disk does not look fast between syncs.
+const PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Waits {
+    pub(crate) log: Wait,
+    pub(crate) apply: Wait,
+    /// A leader's wait for a quorum to store its entries.
+    pub(crate) commit: Wait,
+    /// A leader's wait for a quorum with room, while it commits nothing.
+    pub(crate) room: Wait,
+}
+
+impl Waits {
+    pub(crate) fn for_disk(&self) -> Duration {
+        self.log.current.max(self.apply.current)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Wait {
+    /// For how long work has been pending, and none has completed.
+    pub(crate) current: Duration,
+    /// What `current` was when work last completed.
+    pub(crate) previous: Duration,
+    /// The number of completed operations at the previous poll.
+    done: u64,
+    /// The longest wait of the last period, and of this one.
+    peaks: [Duration; 2],
+    in_period: Duration,
+}
+
+impl Wait {
+    /// Records a poll. `passed` is the time since the previous poll.
+    pub(crate) fn advance(&mut self, work: Work, passed: Duration) {
+        if work.done != self.done {
+            self.previous = std::mem::take(&mut self.current);
+        } else if work.asked > work.done {
+            self.current += passed;
+        } else {
+            self.current = Duration::ZERO;
+        }
+        self.done = work.done;
+        self.in_period += passed;
+        if self.in_period >= PERIOD {
+            self.in_period = Duration::ZERO;
+            self.peaks = [self.peaks[1], Duration::ZERO];
+        }
+        self.peaks[1] = self.peaks[1].max(self.current);
+    }
+
+    /// The longest recent wait.
+    pub(crate) fn longest(&self) -> Duration {
+        self.peaks[0].max(self.peaks[1])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_waits_only_if_it_has_pending_work_and_makes_no_progress() {
+        let mut wait = Wait::default();
+        for (asked, done, current, longest) in [
+            // A part that makes progress between polls does not wait, however much work is pending.
+            (5, 1, 0, 0),
+            (9, 1, 2, 2),
+            (12, 1, 4, 4),
+            (12, 12, 0, 4),
+            (12, 12, 0, 4),
+            (13, 12, 2, 4),
+            (13, 13, 0, 4),
+            (13, 13, 0, 4),
+            (13, 13, 0, 2),
+        ] {
+            wait.advance(Work { asked, done }, Duration::from_secs(2));
+            let seconds = (wait.current.as_secs(), wait.longest().as_secs());
+            assert_eq!(seconds, (current, longest), "{asked}, {done}");
+        }
+    }
+}
