@@ -7,11 +7,12 @@
 //! If it is found later, the next start finds two state machines and decides what to do.
 
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use super::MigrationError;
 use crate::format::Kind;
-use crate::format::redb::header::Header;
+use crate::format::redb::header::{Header, HeaderError};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
@@ -74,18 +75,24 @@ impl Original {
         found.map_err(SourceError::read(&self.path))
     }
 
-    /// Fails if the content has changed since it was examined. A SQLite file is not checked:
-    /// SQLite's own locks protect it, and its WAL may be checkpointed meanwhile.
+    /// Fails if the content has changed since it was examined, or the disk cannot read it. A SQLite file
+    /// is not compared: SQLite's own locks protect it, and its WAL may be checkpointed meanwhile.
     pub(super) fn check_content(&self) -> Result<(), MigrationError> {
         if self.kind == Kind::Sqlite {
+            // SQLite reports the pages that it cannot read as corrupt.
+            let read = self.handle.file().read_at(&mut [0], 0);
+            read.map_err(SourceError::read(&self.path))?;
             return Ok(());
         }
         let unchanged = self.handle.is_unchanged();
-        let unchanged = unchanged.map_err(SourceError::read(&self.path))?;
-        let header = Header::read(self.handle.file());
-        match unchanged && header.is_ok_and(|header| header.fingerprint() == self.fingerprint) {
-            true => Ok(()),
-            false => Err(self.replaced()),
+        if !unchanged.map_err(SourceError::read(&self.path))? {
+            return Err(self.replaced());
+        }
+        match Header::read(self.handle.file()) {
+            Ok(header) if header.fingerprint() == self.fingerprint => Ok(()),
+            // A failed read says nothing about the content.
+            Err(HeaderError::Read(error)) => Err(SourceError::read(&self.path)(error).into()),
+            _ => Err(self.replaced()),
         }
     }
 

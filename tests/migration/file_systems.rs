@@ -156,6 +156,33 @@ fn trace_with_faults(options: &[&str], source: &Path, target: &Path) -> (Run, St
     (run, calls)
 }
 
+/// Regression test: the message blamed another program, or called the source corrupt.
+#[test(slow)]
+fn a_source_whose_reads_begin_to_fail_is_reported_with_the_error_of_the_disk() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let data = fixture::one("legacy", "plain").unpack();
+    // Outside a data directory, the copy begins after fewer reads.
+    let scratch = fixture::scratch();
+    let dir = scratch.canonicalize().unwrap();
+    let (redb, sqlite) = (dir.join("source.redb"), dir.join("source.db"));
+    std::fs::copy(data.join("state-machine.redb"), &redb).unwrap();
+    assert_eq!(common::convert(&redb, &sqlite, &[]).code, 0);
+    for source in [redb, sqlite] {
+        let only = format!("--trace-path={}", source.display());
+        for first in [1, 8, 11, 14] {
+            let fault = format!("--inject=pread64:error=EIO:when={first}+");
+            let options = ["--trace=pread64", &fault, &only];
+            let run = convert_with_faults(&options, &source, &dir.join("copy"));
+            assert!(
+                run.code == 74 && run.err.contains("Input/output error"),
+                "from read {first} on: {run:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn a_target_can_be_on_a_file_system_without_locks() {
     if !has(&["strace"]) {

@@ -14,6 +14,7 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
+use super::MigrationError;
 use super::error::step::BackupError;
 use super::original_file::Original;
 use super::progress::{Control, MigrationEvent, Phase};
@@ -24,7 +25,7 @@ use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
 use crate::os::seccomp;
 use crate::os::throttle;
-use crate::statefile::reader::{Identity, identify};
+use crate::statefile::reader::{Identity, SourceError, identify};
 
 /// The guide's `date +%Y%m%d-%H%M%S`, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
@@ -45,6 +46,15 @@ impl Backup {
     #[must_use]
     pub fn is_present(&self) -> bool {
         self.handle.is_at(&self.path).unwrap_or(false)
+    }
+
+    /// Fails unless it [is present](Self::is_present), with the disk's error if that cannot be found out.
+    pub(super) fn require_present(&self) -> Result<(), MigrationError> {
+        let is_present = self.handle.is_at(&self.path);
+        if !is_present.map_err(SourceError::read(&self.path))? {
+            return Err(MigrationError::Replaced(self.path.clone()));
+        }
+        Ok(())
     }
 
     /// Its path, if that still names the backup.

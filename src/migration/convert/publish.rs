@@ -99,10 +99,10 @@ impl Unpublished {
     fn check(&self) -> Result<(), MigrationError> {
         match &self.backup {
             None => self.original.check_content(),
-            Some(NewBackup { backup, .. }) if !backup.is_present() => {
-                Err(MigrationError::Replaced(backup.path.clone()))
+            Some(NewBackup { backup, .. }) => {
+                backup.require_present()?;
+                self.original.require_unchanged()
             }
-            Some(_) => self.original.require_unchanged(),
         }
     }
 }
