@@ -398,3 +398,25 @@ fn closing_ends_a_snapshot_that_is_being_made() {
     assert!(matches!(ended, Err(StorageError::Closed)));
     store.close().unwrap();
 }
+
+/// Regression test: SQLite ended the transaction at the failed read, and each row was then committed alone.
+#[test]
+fn a_read_that_fails_once_does_not_split_a_transaction() {
+    use std::os::unix::fs::FileExt as _;
+    /// The checksum of the fifth page, which holds the index of the metadata.
+    const CHECKSUM_AT: usize = 5 * 4096 - 16;
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.db");
+    create_empty(&path).unwrap();
+    let intact = std::fs::read(&path).unwrap()[CHECKSUM_AT];
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    file.write_all_at(&[!intact], CHECKSUM_AT as u64).unwrap();
+    let monitor = Arc::new(WalMonitor::new(LARGE_THRESHOLD));
+    let mut writer = SqliteWriter::open(&path, &monitor).unwrap();
+    let repair = move || file.write_all_at(&[intact], CHECKSUM_AT as u64).unwrap();
+    writer.connection.rollback_hook(Some(repair)).unwrap();
+    let was_split = writer.transaction(None, |connection| Ok(connection.is_autocommit()));
+    assert!(!was_split.unwrap().unwrap());
+    assert_eq!(std::fs::read(&path).unwrap()[CHECKSUM_AT], intact);
+}

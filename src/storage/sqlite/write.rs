@@ -126,6 +126,10 @@ impl SqliteWriter {
             if let Err(overwritten) = self.expected.check(&self.connection, last_applied) {
                 return Ok(Err(overwritten));
             }
+            // That check ignores a failed read, after which SQLite may have ended the transaction.
+            if self.connection.is_autocommit() {
+                run("BEGIN IMMEDIATE")?;
+            }
             let count = wal_matches_database::record_count_in_transaction(&self.connection)?;
             self.expected.allow(count);
             let result = work(&self.connection)?;
