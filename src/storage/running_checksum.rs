@@ -10,6 +10,7 @@ use crate::format::entry::Entry;
 use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
+use crate::os::panics::assert_invariant;
 
 /// The rest of what a file has in its open transaction.
 pub(super) trait StoredRows: Rows {
@@ -26,9 +27,9 @@ pub(super) fn commit<R: StoredRows>(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> Result<Vec<Effect>, R::Error> {
-    debug_assert!(
+    assert_invariant(
         entries.is_empty() || records.iter().any(|(name, _)| *name == LAST_APPLIED),
-        "the position changes with the rows"
+        "the position changes with the rows",
     );
     let mut checksum = stored(rows)?;
     let sum = &mut checksum.sum;

@@ -306,6 +306,9 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
         "Thread {}: {panic}; please report this as a bug{backtrace}",
         thread.name().unwrap_or("without a name"),
     );
+    if panics::is_ending() {
+        flush();
+    }
 }
 
 /// The part of the subscriber that filters, on which the outputs are stacked.

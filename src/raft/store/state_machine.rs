@@ -39,6 +39,7 @@ use super::watch_history::WatchHistory;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, blocking};
+use crate::os::panics::assert_invariant;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::records;
 use crate::raft::types::{
@@ -251,11 +252,10 @@ impl RaftAdapter {
         }
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let machine_to_finish = Arc::clone(&machine);
-        debug_assert!(
-            self.durable
-                .borrow()
-                .is_none_or(|next| entries.iter().all(|entry| entry.log_id.index < next)),
-            "the state machine never gets ahead of the durable log"
+        let durable = *self.durable.borrow();
+        assert_invariant(
+            durable.is_none_or(|next| entries.last().is_none_or(|last| last.log_id.index < next)),
+            "the state machine never gets ahead of the durable log",
         );
         // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
@@ -277,11 +277,10 @@ impl RaftAdapter {
                 return Ok(None);
             }
         };
-        debug_assert_eq!(effects.len(), entries.len(), "each entry has one effect");
-        debug_assert_eq!(
-            self.state_machine.applied().last_applied,
-            *offered,
-            "a read sees each write before its client or a watcher hears of it"
+        assert_invariant(effects.len() == entries.len(), "each entry has one effect");
+        assert_invariant(
+            self.state_machine.applied().last_applied == *offered,
+            "a read sees each write before its client or a watcher hears of it",
         );
         self.publish(entries, &effects);
         Ok(Some(

@@ -16,6 +16,7 @@ use tokio::task::yield_now;
 
 use super::changes::KeyChange;
 use super::effect_log::EffectLog;
+use crate::os::panics::assert_invariant;
 
 /// Two entries of the largest size.
 const HISTORY_BYTES: usize = 17 << 20;
@@ -105,7 +106,7 @@ impl WatchHistory {
     /// Adds the changes of the entries up to `last`.
     pub(super) fn record(&self, changes: Vec<KeyChange>, last: u64) {
         let mut recent = self.recent.lock();
-        debug_assert!(recent.last <= last, "the history only moves forward");
+        assert_invariant(recent.last <= last, "the history only moves forward");
         for change in changes {
             debug_assert!(
                 recent.last < change.index && change.index <= last,

@@ -24,7 +24,7 @@ use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
 use super::{Done, LogError};
 use crate::format::raft_metadata::LogId;
 use crate::fs::{durable, names};
-use crate::os::panics;
+use crate::os::panics::{self, assert_invariant};
 use crate::telemetry::{Chain, counters};
 
 /// Pause before the next try, after a WAL could not be made.
@@ -130,7 +130,7 @@ impl QueueWriter {
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
         if flushed.is_ok() {
-            debug_assert!(self.unflushed.is_empty(), "the file holds the whole log");
+            assert_invariant(self.unflushed.is_empty(), "the file holds the whole log");
             // The file has no mark now, so the WAL is not needed. If the removal fails, the next
             // start removes the WAL.
             let _ = durable::remove_spare(&names::raft_log_wal(&file.path));
@@ -148,13 +148,13 @@ impl QueueWriter {
     }
 
     fn commit_group(&mut self, group: Group) {
-        debug_assert!(
+        assert_invariant(
             self.group_waiters.is_empty() && self.group_purge_waiters.is_empty(),
-            "each callback of the last group was called, or waits for the purge"
+            "each callback of the last group was called, or waits for the purge",
         );
-        debug_assert!(
+        assert_invariant(
             self.purging.is_some() || self.purge_waiters.is_empty(),
-            "no callback waits for a purge that has ended"
+            "no callback waits for a purge that has ended",
         );
         self.take_flusher_result(false);
         let (mut changes, mut purge) = (Vec::new(), None);
@@ -261,6 +261,7 @@ impl QueueWriter {
         if matches!(self.wal_state, WalState::Active(_)) {
             self.take_flusher_result(true);
             self.check_not_failed()?;
+            assert_invariant(self.flusher.is_idle(), "the other segment is flushed");
         }
         let mark = match &self.wal_state {
             WalState::Created(wal) => Some(wal.mark()),
@@ -280,7 +281,6 @@ impl QueueWriter {
         self.wal_state = match std::mem::replace(&mut self.wal_state, WalState::Creating) {
             WalState::Created(wal) => WalState::Active(wal),
             WalState::Active(mut wal) => {
-                debug_assert!(self.flusher.is_idle(), "the other segment is flushed");
                 wal.rotate();
                 WalState::Active(wal)
             }

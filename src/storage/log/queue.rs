@@ -14,6 +14,7 @@ use super::wal::Wal;
 use super::{Done, LogError};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
+use crate::os::panics::assert_invariant;
 use crate::storage::Work;
 
 /// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
@@ -131,9 +132,9 @@ impl WriteQueue {
 
     /// Records that the first `count` operations are durable.
     pub(super) fn mark_durable(&self, count: u64) {
-        debug_assert!(
+        assert_invariant(
             count >= self.durable.load(Ordering::Relaxed),
-            "operations become durable in order"
+            "operations become durable in order",
         );
         self.durable.store(count, Ordering::Relaxed);
     }
@@ -231,9 +232,9 @@ impl QueuedLog {
     /// Records that the file holds the first `count` operations. `committed` is the committed
     /// position that was saved with them, or `None` if it was not saved.
     pub(super) fn mark_flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
-        debug_assert!(
+        assert_invariant(
             count <= self.count - self.queue.len() as u64,
-            "the file holds no operation that is still queued"
+            "the file holds no operation that is still queued",
         );
         if let Some(committed) = committed {
             self.committed_flushed = committed;
@@ -287,7 +288,7 @@ impl LogChange {
             match change {
                 Self::Append { first, entries } => {
                     let (start, all) = appended.get_or_insert_with(|| (*first, Vec::new()));
-                    debug_assert_eq!(*start + all.len() as u64, *first, "a record has no gap");
+                    assert_invariant(*start + all.len() as u64 == *first, "a record has no gap");
                     all.extend(entries);
                 }
                 Self::Nothing => {}

@@ -53,6 +53,7 @@ use super::{LogError, error};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names;
+use crate::os::panics::assert_invariant;
 use crate::storage::disk_reserve::RESERVE_BYTES;
 use crate::telemetry::counters;
 
@@ -211,15 +212,16 @@ impl Wal {
         entries: &[&Encoded],
         committed: Option<LogId>,
     ) -> io::Result<bool> {
-        debug_assert!(
-            self.accepts(entries) && self.has_room(entries),
-            "a record stays within its segment"
-        );
-        debug_assert!(
+        debug_assert!(self.accepts(entries), "a record is not too long");
+        assert_invariant(
             self.offset.is_multiple_of(PAGE as u64),
-            "records share no pages"
+            "records share no pages",
         );
         self.encode(first, entries, committed);
+        assert_invariant(
+            self.offset + self.record.len() as u64 <= self.mark.segment_bytes,
+            "a record stays within its segment",
+        );
         let at = self.epoch % 2 * self.mark.segment_bytes + self.offset;
         match self.file.write(at, &self.record) {
             Err(error) if durable::is_full(&error) => return Ok(false),

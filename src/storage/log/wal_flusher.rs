@@ -17,7 +17,8 @@ use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
 use crate::format::raft_metadata::LogId;
-use crate::os::{panics, threads};
+use crate::os::panics::{self, assert_invariant};
+use crate::os::threads;
 
 /// Entries that are purged in one transaction: under a millisecond of work.
 const PURGE_STEP: u64 = 4096;
@@ -107,7 +108,7 @@ impl WalFlusher {
     /// Starts a job, or stores it for `run_pending_job` if the flusher has no thread. The result of
     /// the previous job must have been taken.
     pub(super) fn submit(&mut self, job: FlusherJob) {
-        debug_assert!(self.is_idle(), "at most two epochs are unflushed");
+        assert_invariant(self.is_idle(), "at most two epochs are unflushed");
         self.queue.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
             Some((jobs, _)) => jobs.send(job).err().map(|unsent| unsent.0),

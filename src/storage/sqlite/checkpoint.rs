@@ -38,6 +38,7 @@ use super::detect_overwrite::ExpectedContents;
 use super::write::SqliteWriter;
 use crate::format::sqlite::{self, Access, OpenError, schema};
 use crate::fs::{durable, names, shell_quote};
+use crate::os::panics::assert_invariant;
 use crate::storage::{Checkpoint, Sizes, StorageError};
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{counters, events, milliseconds};
@@ -225,7 +226,10 @@ impl SharedDatabase {
                 let locked_at = Instant::now();
                 let commits = self.wal_monitor.commits();
                 let end = checkpoint(last_step)?;
-                debug_assert_eq!(commits, self.wal_monitor.commits(), "the writer waits");
+                assert_invariant(
+                    commits == self.wal_monitor.commits(),
+                    "the writer waits for a checkpoint",
+                );
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.record_reset();

@@ -63,6 +63,7 @@ use crate::fs::sqlite_vfs::checked_pages;
 use crate::fs::{durable, names};
 use crate::os::blocking_pool::{assert_may_wait, in_background};
 use crate::os::exit::Exit;
+use crate::os::panics::assert_invariant;
 use crate::os::threads;
 use crate::statefile::reader::Metadata;
 use crate::telemetry::{self, Chain, events};
@@ -172,9 +173,9 @@ impl SharedDatabase {
             let last_applied = self.applied.read().last_applied;
             let committed = open_writer.transaction(last_applied, &work);
             let result = committed.map_err(|source| self.write_failed(source))??;
-            debug_assert!(
+            assert_invariant(
                 open_writer.connection.is_autocommit(),
-                "`applied` changes only after the commit"
+                "`applied` changes only after the commit",
             );
             Ok((result, writer))
         })?;

@@ -26,6 +26,7 @@ use crate::format::sqlite::expiry::ExpiryTable;
 use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::fs::{durable, lock, names, page_cache};
+use crate::os::panics::assert_invariant;
 use crate::storage::StorageError;
 use crate::storage::apply::{Effect, Rows};
 use crate::storage::compaction::ChangedRecords;
@@ -165,9 +166,9 @@ pub(super) fn apply_rows(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> rusqlite::Result<Vec<Effect>> {
-    debug_assert!(
+    assert_invariant(
         !connection.is_autocommit(),
-        "rows and metadata change in one transaction"
+        "rows and metadata change in one transaction",
     );
     running_checksum::commit(&mut Statements::prepare(connection)?, entries, records)
 }

@@ -1,5 +1,6 @@
 //! The process under a service manager: notifications, signals, and threads that hang.
 
+mod broken_invariants;
 mod hung_starts;
 mod lifecycle;
 mod signals;

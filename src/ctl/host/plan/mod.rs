@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::steps::Step;
 use crate::ctl::error::CtlError;
+use crate::os::panics::assert_invariant;
 
 /// Facts under a headline, for people and for programs.
 #[derive(Debug, Default)]
@@ -113,12 +114,12 @@ impl Plan {
 
     /// Has `undo` run if one of the steps so far fails. `outcome` ends the sentence "If a step fails, ...".
     pub(super) fn undo_steps_so_far(&mut self, undo: Undo, outcome: String) {
-        debug_assert!(
+        assert_invariant(
             !matches!(
                 (self.undo_of_step(1), &undo),
                 (Some(Undo::Opposite(_)), Undo::Reverse)
             ),
-            "reversing these steps would lose writes"
+            "no plan reverses steps after which writes may have come",
         );
         self.on_failure = Some(OnFailure {
             last_step: self.steps.len(),

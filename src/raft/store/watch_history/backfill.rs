@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::{HISTORY_BYTES, RecentChanges, WatchHistory};
 use crate::format::entry::Payload;
 use crate::os::blocking_pool::blocking;
+use crate::os::panics::assert_invariant;
 use crate::raft::store::changes;
 use crate::raft::store::effect_log::{EffectLog, full_effect};
 use crate::storage::log::{Log, LogError};
@@ -83,12 +84,12 @@ impl WatchHistory {
 
 impl RecentChanges {
     fn prepend(&mut self, mut older: Self) {
-        debug_assert!(
+        assert_invariant(
             older
                 .changes
                 .back()
                 .is_none_or(|newest| newest.index <= self.floor),
-            "the older changes end where the history begins"
+            "the older changes end where the history begins",
         );
         older.changes.append(&mut self.changes);
         (self.floor, self.changes, self.uncertain) = (older.floor, older.changes, older.uncertain);
