@@ -167,7 +167,8 @@ impl<'a> PageFile<'a> {
 
     /// The pages in use that lack a right checksum. A lost end of the file counts as one.
     pub(crate) fn count_failed_pages(&self, free: &FreePages) -> usize {
-        let has_failed = |page: &PageNumber| !free.pages.contains(page) && !self.is_intact(*page);
+        let is_in_use = |page| page != page_checksum::LOCK_PAGE && !free.pages.contains(&page);
+        let has_failed = |page: &PageNumber| is_in_use(*page) && !self.is_intact(*page);
         let is_cut = self.stated_page_count() > Some(self.last_page);
         (1..=self.last_page).filter(has_failed).count() + usize::from(is_cut)
     }

@@ -3,10 +3,7 @@
 //! A node that writes page checksums checks the rows of its copy before it sends it. So if every page arrives
 //! intact, the receiver need not check them again.
 
-use super::page_checksum::{PAGE_BYTES, is_intact, is_kept};
-
-/// SQLite never uses the page at 1 GiB, whose bytes it locks.
-const LOCK_PAGE: u32 = (1 << 18) + 1;
+use super::page_checksum::{LOCK_PAGE, PAGE_BYTES, is_intact, is_kept};
 
 #[derive(Default)]
 pub(crate) struct ArrivingPages {

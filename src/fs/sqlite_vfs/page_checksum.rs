@@ -18,6 +18,9 @@ pub(super) const CHECKSUM_AT: usize = PAGE_BYTES - RESERVED_BYTES;
 const PAGE_BYTES_AT: usize = 16;
 const RESERVED_BYTES_AT: usize = 20;
 
+/// SQLite locks bytes of the page at 1 GiB, and never stores anything in it. So it has no checksum.
+pub(crate) const LOCK_PAGE: u32 = (1 << 18) + 1;
+
 pub(super) type Page = [u8; PAGE_BYTES];
 type Checksum = [u8; 8];
 

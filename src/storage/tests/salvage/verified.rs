@@ -1,6 +1,8 @@
 //! A salvage of SQLite keeps every row whose own pages are intact, and calls no outdated row verified.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use rand::rngs::StdRng;
@@ -8,6 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rusqlite::Connection;
 
 use crate::format::entry::{Plain, Request, Transaction};
+use crate::fs::sqlite_vfs::page_checksum::{LOCK_PAGE, seal};
 use crate::statefile::reader::Source;
 use crate::statefile::reader::salvage::{Salvaged, salvage};
 use crate::storage::tests::faults::PAGE_BYTES;
@@ -279,4 +282,57 @@ fn a_page_whose_last_write_the_disk_has_dropped_is_not_verified() {
             assert!(!checked_salvage(&path, &rows).0.is_empty());
         }
     }
+}
+
+/// Lengthens the closed database `path` beyond the lock page. The new pages are free, and mostly holes.
+fn grow_beyond_lock_page(path: &Path) {
+    const LEAVES_PER_TRUNK: usize = 1_000;
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let write = |number: u32, mut page: Vec<u8>| {
+        page.resize(PAGE_BYTES, 0);
+        seal(number, &mut page);
+        let at = u64::from(number - 1) * PAGE_BYTES as u64;
+        file.write_all_at(&page, at).unwrap();
+    };
+    let mut header = vec![0; PAGE_BYTES];
+    file.read_exact_at(&mut header, 0).unwrap();
+    // The number of pages, the first trunk of the free list, and the number of free pages.
+    let [pages, mut trunk, free] =
+        [28, 32, 36].map(|at| u32::from_be_bytes(*header[at..].first_chunk().unwrap()));
+    let last = LOCK_PAGE + 10;
+    let added = Vec::from_iter((pages + 1..=last).filter(|number| *number != LOCK_PAGE));
+    file.set_len(u64::from(last) * PAGE_BYTES as u64).unwrap();
+    for chunk in added.chunks(LEAVES_PER_TRUNK) {
+        let head = [trunk, u32::try_from(chunk.len() - 1).unwrap()];
+        let numbers = head.iter().chain(&chunk[1..]);
+        trunk = chunk[0];
+        write(
+            trunk,
+            numbers.flat_map(|number| number.to_be_bytes()).collect(),
+        );
+    }
+    let fields = [last, trunk, free + u32::try_from(added.len()).unwrap()].map(u32::to_be_bytes);
+    header[28..40].copy_from_slice(fields.as_flattened());
+    write(1, header);
+}
+
+/// Regression test: the lock page counted as a second corrupt page, so the wrong value was kept.
+#[test]
+fn the_rows_of_one_corrupt_page_are_known_as_corrupt_in_a_file_above_one_gibibyte() {
+    let fixture = Fixture::new(Backend::Sqlite);
+    fixture
+        .store
+        .apply(&[set(0, "key", "right value")])
+        .unwrap();
+    let rows = rows_of(&fixture);
+    fixture.store.close().unwrap();
+    let path = file(Backend::Sqlite, fixture.dir.path());
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(11).position(|text| text == b"right value");
+    bytes[at.unwrap()] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let corrupt = BTreeSet::from(["key".to_owned()]);
+    assert_eq!(checked_salvage(&path, &rows).1.corrupt, corrupt);
+    grow_beyond_lock_page(&path);
+    assert_eq!(checked_salvage(&path, &rows).1.corrupt, corrupt);
 }

@@ -5,15 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::format::sqlite::pages::{PAGE_COUNT_AT, PageNumber};
 use crate::fs::durable::{PositionedFile, WriteBehind};
-use crate::fs::sqlite_vfs::page_checksum::{self, PAGE_BYTES, RESERVED_BYTES};
+use crate::fs::sqlite_vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES, RESERVED_BYTES};
 use crate::os::system_resources::memory;
 use crate::os::throttle;
 use crate::statefile::writer::TargetError;
 
 /// The part of a page before its checksum.
 pub(super) const USABLE_BYTES: usize = PAGE_BYTES - RESERVED_BYTES;
-/// SQLite locks bytes of the page at 1 GiB, and never stores anything in it.
-pub(super) const LOCK_PAGE: PageNumber = (1 << 30) / crate::format::sqlite::PAGE_BYTES + 1;
 /// Pages of one write: 1 MiB, for which the kernel needs a fourth of the time of single pages. Writes end
 /// at multiples of this, so none spans the lock page.
 const PAGES_PER_WRITE: PageNumber = 256;

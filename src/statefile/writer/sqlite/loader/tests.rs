@@ -9,11 +9,10 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::page_writer::LOCK_PAGE;
 use super::*;
 use crate::format::sqlite::pages::PAGE_COUNT_AT;
 use crate::fs::durable;
-use crate::fs::sqlite_vfs::page_checksum::{self, PAGE_BYTES};
+use crate::fs::sqlite_vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES};
 use crate::statefile::copy_rows::{RowSender, stream_rows};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
