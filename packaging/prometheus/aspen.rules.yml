@@ -239,7 +239,7 @@ groups:
           description: "aspen_http_errors_total tells by code what is answered."
 
       - alert: AspenStorageFailed
-        expr: increase(aspen_http_errors_total{job="aspen", code=~"storage_failed|data_corrupt", status!="503"}[15m]) > 0
+        expr: increase(aspen_http_errors_total{job="aspen", code=~"storage_failed|data_corrupt|copy_corrupt", status!="503"}[15m]) > 0
         labels:
           severity: critical
         annotations:

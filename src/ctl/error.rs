@@ -286,6 +286,7 @@ impl CtlError {
             }
             Self::Refused { .. } if self.has_code("upgrade_needed") => return UNAVAILABLE,
             _ if self.has_kind(RefusalKind::DataCorrupt) => Exit::Data,
+            _ if self.has_code("copy_corrupt") => Exit::Data,
             Self::Certificate(error) => error.exit(),
             Self::Trust(error) => error.downcast_ref().map_or(Exit::Software, TlsError::exit),
             Self::Refused { status, .. } => match status {

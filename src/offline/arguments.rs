@@ -13,8 +13,9 @@ use crate::input::standard_stream;
 /// Stop the node first. A redb source is converted to SQLite, and a SQLite source to redb. The
 /// source is never changed.
 ///
-/// By default, the copy is not verified: add --verify or --full-verify. The target appears only
-/// once it is complete and has passed the verification that you asked for.
+/// A SQLite copy is always compared with every row of the source, and --verify and --full-verify
+/// decide only what is reported. A redb copy is verified only with one of them. The target appears
+/// only once it is complete and has passed its verification.
 ///
 /// The target is for this release. To go back to the legacy release, add --for-legacy.
 #[derive(Debug, Parser)]
@@ -26,10 +27,10 @@ pub struct MigrateArguments {
     /// Path to the target database, which must not exist
     #[arg(long, value_name = "PATH", value_parser = visible_path().try_map(standard_stream::refuse))]
     pub target: PathBuf,
-    /// Verify the copy: counts, metadata, and a sample of the keys
+    /// Verify and report the counts, the metadata, and a sample of the keys
     #[arg(long)]
     pub verify: bool,
-    /// Verify every key and compare checksums of all data (implies --verify)
+    /// Verify every key, and report the checksum of all data (implies --verify)
     #[arg(long)]
     pub full_verify: bool,
     /// Write a state machine for the legacy release, and a Raft log in the same directory. Name the

@@ -53,8 +53,8 @@ pub struct Feed {
 
 /// The sums of what a source has sent.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Sums {
-    pub(crate) pairs: RowSum,
+struct Sums {
+    pairs: RowSum,
     idempotency: RowSum,
 }
 
@@ -72,9 +72,9 @@ impl Feed {
         Some(sums.pairs + sums.idempotency)
     }
 
-    /// They are set once the source has sent everything, and so outlast the feed.
-    pub(crate) fn sums(&self) -> Arc<OnceLock<Sums>> {
-        Arc::clone(&self.sums)
+    /// The sum of all pairs, once all rows were taken. `None` if the source has failed.
+    pub(crate) fn pair_sum(&self) -> Option<RowSum> {
+        Some(self.sums.get()?.pairs)
     }
 
     /// Moves to the next row; false when there is none.

@@ -4,13 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use indicatif::DecimalBytes;
-use rusqlite::{ErrorCode, ffi};
 
 use super::redb::check_and_open;
 use crate::format::raft_metadata::RecordError;
-use crate::format::sqlite::OpenError;
+use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::DurableError;
-use crate::fs::sqlite_vfs;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::reader::SourceError;
@@ -176,7 +174,7 @@ impl StorageError {
         Self::Sqlite {
             operation,
             path: path.to_owned(),
-            source: with_true_cause(source),
+            source: sqlite::with_true_cause(source),
         }
     }
 
@@ -249,18 +247,4 @@ impl StorageError {
             Self::Closed => Exit::Software,
         }
     }
-}
-
-/// SQLite reports a read that the disk has failed as a corrupt file. Call this on the thread that got
-/// the `error`.
-fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
-    let has_failed_read = sqlite_vfs::take_failed_read();
-    if has_failed_read && error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) {
-        let message = "the disk cannot read a page".to_owned();
-        return rusqlite::Error::SqliteFailure(
-            ffi::Error::new(ffi::SQLITE_IOERR_READ),
-            Some(message),
-        );
-    }
-    error
 }

@@ -39,6 +39,11 @@ impl StorageError {
         }
     }
 
+    /// Whether a copy has failed its verification. That says nothing about the node's own file.
+    pub(crate) fn is_refused_copy(&self) -> bool {
+        matches!(self, Self::Copy(error) if error.exit() == Exit::Data)
+    }
+
     pub(super) fn has_wrong_content(&self) -> bool {
         matches!(self.fault(), Some(Fault::Corruption(_)))
     }

@@ -9,11 +9,13 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
 use crate::format::sqlite::{self, OpenError};
+use crate::fs::durable;
 use crate::fs::sqlite_vfs::checked_pages;
 use crate::statefile::copy_rows::{self, RowSender};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
-use crate::statefile::writer;
+use crate::statefile::writer::sqlite::Purpose;
+use crate::statefile::writer::{self, Expected};
 
 impl From<&Metadata> for Applied {
     fn from(metadata: &Metadata) -> Self {
@@ -62,29 +64,30 @@ pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     Ok(Applied::from(&source.metadata()?))
 }
 
-/// Makes a snapshot in the empty file `to`; `scan` sends all rows, best in key
-/// order, then all idempotent writes.
+/// Makes a snapshot in the empty file `to`, and compares it with what `scan` has sent: all rows, best in
+/// key order, then all idempotent writes.
 pub(crate) fn write(
     to: &Path,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
     scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), StorageError> + Send,
 ) -> Result<(), StorageError> {
-    copy_rows::stream_rows(scan, 0, &CopyControl::unwatched(stop), |feed| {
-        Ok(writer::sqlite::build(to, feed, metadata, stop)?)
+    let control = CopyControl::unwatched(stop);
+    let (copy, read) = copy_rows::stream_rows(scan, 0, &control, |feed| {
+        Ok(writer::sqlite::build(
+            to,
+            Purpose::Snapshot,
+            feed,
+            metadata,
+            stop,
+        )?)
     })?;
-    disable_wal(to)
-}
-
-/// Switches a closed database from WAL mode to a rollback journal. SQLite can then read it without
-/// creating files beside it, for example in a read-only directory.
-fn disable_wal(path: &Path) -> Result<(), StorageError> {
-    let failed = |source| StorageError::sqlite("finish the snapshot", path, source);
-    // The file has no other user. With an exclusive lock, SQLite needs no `-shm` file.
-    let connection = open_exclusive(path).map_err(failed)?;
-    let switched = connection.pragma_update(None, "journal_mode", "DELETE");
-    switched.map_err(failed)?;
-    connection.close().map_err(|(_, error)| failed(error))
+    durable::test_pause_point("verify", to);
+    let expected = Expected {
+        read: &read,
+        metadata,
+    };
+    Ok(copy.verify(expected, None, &control)?)
 }
 
 /// Opens a database with an exclusive lock and without syncs. Use it only for a file that has no

@@ -15,6 +15,7 @@ mod interruptions;
 mod large_snapshot;
 mod live;
 mod loaded_copy;
+mod loader_defects;
 mod long_keys;
 mod long_log;
 mod offline_tool;

@@ -334,9 +334,9 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "migration.verify",
         SettingKind::Choice(Verify::NAMES),
-        "How much of a migration is compared with its source: full, or sample.",
+        "How much of a copy in redb is compared with its source: full, or sample.",
     )
-    .more("A sample is the counts, the metadata and 100 rows.")
+    .more("A sample is the counts, the metadata and 100 rows. A copy in SQLite is always compared in full.")
     .with_default("full"),
     Key::new(
         "log.filter",

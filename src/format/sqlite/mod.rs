@@ -85,6 +85,10 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
   record BLOB NOT NULL
 );";
 
+/// Searches the index for a key, as a get does, but does not read its row.
+pub(crate) const SEARCH_INDEX: &str = "SELECT rowid FROM state_machine_kv \
+     INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
+
 /// The `cure` of an [`OpenError::Foreign`] that no statement corrects.
 pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
 
@@ -225,6 +229,20 @@ pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
     let cause = error.to_string();
     let has_wrong_schema = SCHEMA_ERRORS.iter().any(|it| cause.contains(it));
     has_wrong_value || has_wrong_page || has_wrong_checksum || has_wrong_schema
+}
+
+/// SQLite reports a read that the disk has failed as a corrupt file. Call this on the thread that got
+/// the `error`.
+pub(crate) fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
+    let has_failed_read = sqlite_vfs::take_failed_read();
+    if has_failed_read && error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) {
+        let message = "the disk cannot read a page".to_owned();
+        return rusqlite::Error::SqliteFailure(
+            ffi::Error::new(ffi::SQLITE_IOERR_READ),
+            Some(message),
+        );
+    }
+    error
 }
 
 impl OpenError {

@@ -132,6 +132,7 @@ codes! { public {
 } private {
     PreconditionFailed = PRECONDITION_FAILED "precondition_failed" "The key does not meet If-Match or If-None-Match; nothing was changed.";
     DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
+    CopyCorrupt = INTERNAL_SERVER_ERROR "copy_corrupt" "The copy that the node has made fails its verification, and is not used; the node's own data is unchanged.";
     CorruptNode = SERVICE_UNAVAILABLE "data_corrupt" "This node does not serve its own data, which is corrupt; nothing was done. Ask another node.";
     CorruptLeader = SERVICE_UNAVAILABLE "data_corrupt" "The leader takes no such write until its corrupt data is repaired; nothing was done.";
 }}
@@ -259,6 +260,9 @@ impl From<RequestError> for ApiError {
             RequestError::Stopping => Code::Unavailable,
             RequestError::Storage(ref reason) if error.waits_for_switch() => {
                 return Self::unavailable(reason.to_string());
+            }
+            RequestError::Storage(ref reason) if reason.is_refused_copy() => {
+                return Self::new(Code::CopyCorrupt, reason.to_string());
             }
             RequestError::Storage(ref reason) => match corruption_message(reason) {
                 Some(message) => return Self::new(Code::DataCorrupt, message),

@@ -289,7 +289,7 @@ failures! {
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
         ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
-    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt CorruptNode;
+    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt CopyCorrupt CorruptNode;
     /// Errors of a digest.
     DigestErrors = BadRequest NotThere Busy Storage DataCorrupt;
     /// Errors of a checkpoint.

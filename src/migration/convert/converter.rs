@@ -12,7 +12,6 @@ use super::preflight::{self, FreeSpace};
 use super::publish::{NewBackup, Unpublished, file_for_copy};
 use super::{Conversion, Converted, fail_on_problems, open_source};
 use crate::format::Kind;
-use crate::format::checksum::RowSum;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
@@ -23,7 +22,9 @@ use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
 use crate::os::threads::{self, SetOnDrop};
 use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
+use crate::statefile::progress_and_cancel::{CopyObserver, VerifiedPart};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
+use crate::statefile::writer::sqlite::{Purpose, Unverified};
 use crate::statefile::writer::{self, Expected, TargetError};
 
 /// A conversion whose source is open and locked, and has passed the preflight.
@@ -39,15 +40,20 @@ pub(crate) struct Converter<'a> {
 }
 
 /// A complete copy in a temporary file, with a summary of what was read from the source.
-pub(crate) struct UnverifiedCopy {
+struct WrittenCopy {
     temporary: TemporaryFile,
     read: ReadSummary,
-    pair_sum: RowSum,
     metadata: Metadata,
 }
 
-/// A copy that has passed the verification that the request asks for.
-pub(crate) struct VerifiedCopy(UnverifiedCopy);
+pub(crate) struct UnverifiedCopy {
+    /// `None` for a copy in redb.
+    sqlite: Option<Unverified>,
+    copy: WrittenCopy,
+}
+
+/// A SQLite copy that was compared in full, or a redb copy that was compared as the request asks.
+pub(crate) struct VerifiedCopy(WrittenCopy);
 
 impl<'a> Converter<'a> {
     /// Opens the source read-only, under a shared lock, and runs the preflight.
@@ -139,7 +145,7 @@ impl<'a> Converter<'a> {
         observer.work(Phase::Copy, 0, rows);
         observer.event(&MigrationEvent::Creating);
         let started = Instant::now();
-        let (temporary, read, pair_sum) =
+        let (temporary, read, sqlite) =
             write_copy(&mut self.source, rows, &metadata, request, self.control)?;
         let found = read.rows_digest.rows;
         if found != rows {
@@ -156,16 +162,17 @@ impl<'a> Converter<'a> {
         durable::start_writeback(&temporary.file, 0, 0);
         self.seconds.copy = started.elapsed().as_secs_f64();
         observer.event(&MigrationEvent::Finished(Phase::Copy));
-        Ok(UnverifiedCopy {
+        let copy = WrittenCopy {
             temporary,
             read,
-            pair_sum,
             metadata,
-        })
+        };
+        Ok(UnverifiedCopy { sqlite, copy })
     }
 
     /// Reads the copy back and compares it with the source, which must not have changed meanwhile.
     pub(crate) fn verify(&mut self, copy: UnverifiedCopy) -> Result<VerifiedCopy, MigrationError> {
+        let UnverifiedCopy { sqlite, copy } = copy;
         let request = self.request;
         let observer = self.control.observer;
         let is_requested = request.verify != Verified::None;
@@ -178,7 +185,7 @@ impl<'a> Converter<'a> {
             Verified::Sample => Some(sample_of(&self.source, &copy.read.sample)?),
             _ => None,
         };
-        compare(request, &copy, sample.as_deref(), self.control)?;
+        compare(request, &copy, sqlite, sample.as_deref(), self.control)?;
         if is_requested {
             observer.event(&MigrationEvent::Finished(Phase::Verify));
         }
@@ -261,14 +268,14 @@ impl<'a> Converter<'a> {
 }
 
 /// Makes the copy. If the sorted rows cannot be read, or differ from the rows that the source's
-/// backend reads, starts again and lets the backend read all rows. Also returns the sum of the pairs.
+/// backend reads, starts again and lets the backend read all rows.
 pub(super) fn write_copy(
     source: &mut Source,
     rows: u64,
     metadata: &Metadata,
     request: &Conversion<'_>,
     control: &Control<'_>,
-) -> Result<(TemporaryFile, ReadSummary, RowSum), MigrationError> {
+) -> Result<(TemporaryFile, ReadSummary, Option<Unverified>), MigrationError> {
     loop {
         if let Some(why) = source.key_order_reason() {
             let source = source.path();
@@ -282,59 +289,69 @@ pub(super) fn write_copy(
         let stop = &control.stop;
         let copy_control = control.copy_control();
         let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
-            let sums = feed.sums();
-            let built = match request.target_kind {
+            match request.target_kind {
                 kind if request.for_legacy => {
                     writer::for_legacy::build(kind, path, file, feed, metadata, stop)
                 }
-                Kind::Sqlite => writer::sqlite::build_unchecked(path, feed, metadata, stop),
-                _ => writer::redb::build(path, file, feed, metadata, stop),
-            };
-            built.map(|()| sums)
+                Kind::Sqlite => {
+                    writer::sqlite::build(path, Purpose::StateMachine, feed, metadata, stop)
+                        .map(Some)
+                }
+                _ => writer::redb::build(path, file, feed, metadata, stop).map(|()| None),
+            }
         });
         match copied {
-            Ok((sums, read)) => {
-                // Without them the copy is incomplete, and its verification fails.
-                let sums = sums.get().copied().unwrap_or_default();
-                return Ok((temporary, read, sums.pairs));
-            }
+            Ok((sqlite, read)) => return Ok((temporary, read, sqlite)),
             Err(TargetError::Source(error)) => source.fall_back_to_backend(error)?,
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Compares the copy with the data that was read: all rows, or only the `sample`. A copy for the
-/// legacy release is always compared in full. The pages of a SQLite copy are checked even if the request
-/// asks for no verification.
+/// Compares the copy with the data that was read. A SQLite copy is always compared in full, and the request
+/// decides only what is reported. A redb copy is compared as requested; for the legacy release, never by a
+/// `sample`.
 fn compare(
     request: &Conversion<'_>,
-    copy: &UnverifiedCopy,
+    copy: &WrittenCopy,
+    sqlite: Option<Unverified>,
     sample: Option<&[SampledRow]>,
     control: &Control<'_>,
 ) -> Result<(), TargetError> {
     let path = &copy.temporary.path;
     let file = &copy.temporary.file;
-    let control = &control.copy_control();
+    let mut control = control.copy_control();
+    let only_progress = OnlyProgress(control.observer);
+    if request.verify == Verified::None {
+        control.observer = &only_progress;
+    }
     let expected = Expected {
         read: &copy.read,
-        pair_sum: copy.pair_sum,
         metadata: &copy.metadata,
     };
-    match (request.target_kind, sample) {
-        (Kind::Sqlite, _) if request.verify == Verified::None => {
-            writer::sqlite::verify_pages(path, expected, control)
+    match sqlite {
+        None if request.verify == Verified::None => Ok(()),
+        sqlite if request.for_legacy => {
+            writer::for_legacy::verify(sqlite, path, file, expected, &control)
         }
-        _ if request.verify == Verified::None => Ok(()),
-        (kind, _) if request.for_legacy => {
-            writer::for_legacy::verify(kind, path, file, expected, control)
-        }
-        (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
-        (Kind::Sqlite, Some(sample)) => {
-            writer::sqlite::verify_sample(path, expected, sample, control)
-        }
-        (_, sample) => writer::redb::verify(path, file, expected, sample, control),
+        Some(sqlite) => sqlite.verify(expected, sample, &control),
+        None => writer::redb::verify(path, file, expected, sample, &control),
     }
+}
+
+/// Hides the results of a verification that was not requested.
+struct OnlyProgress<'a>(&'a dyn CopyObserver);
+
+impl CopyObserver for OnlyProgress<'_> {
+    fn copying(&self, done: u64, total: u64) {
+        self.0.copying(done, total);
+    }
+
+    fn verifying(&self, done: u64, total: u64) {
+        self.0.verifying(done, total);
+    }
+
+    fn verified(&self, _: VerifiedPart) {}
 }
 
 /// The sampled keys with the values that the source has for them now.

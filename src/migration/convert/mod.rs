@@ -50,7 +50,8 @@ pub struct Conversion<'a> {
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
-    /// How the copy is verified.
+    /// How a redb copy is verified, and what is reported and recorded. A SQLite copy is always compared in
+    /// full.
     pub verify: Verified,
     /// Bytes that will be written in addition to the backup and the copy.
     pub extra_bytes: u64,

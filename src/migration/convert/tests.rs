@@ -75,7 +75,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
         let control = Control::new(&listener);
         let metadata = source.metadata().unwrap();
         let made = converter::write_copy(&mut source, 2_000, &metadata, &request, &control);
-        let (copy, _, _) = made.unwrap();
+        let (copy, _, _unverified) = made.unwrap();
         assert!(listener.0.load(Ordering::Relaxed));
         let copy = rusqlite::Connection::open(&copy.path).unwrap();
         let select = "SELECT key, value FROM state_machine_kv ORDER BY rowid";

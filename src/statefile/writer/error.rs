@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::format::sqlite::OpenError;
+use rusqlite::ErrorCode;
+
+use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::DurableError;
 use crate::os::exit::Exit;
 use crate::statefile::reader::SourceError;
@@ -40,7 +42,11 @@ pub enum TargetError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The copy fails a check of its structure, or a copied Raft log differs from its source.
-    #[error("the copy {} is corrupt: {complaint}; check the disk, then try again", path.display())]
+    #[error(
+        "the copy {} is corrupt: {complaint}; check the disk, then try again. The copy is not used, and \
+         its source is unchanged. If this happens again, report it as a bug",
+        path.display()
+    )]
     Damaged {
         /// The temporary file.
         path: PathBuf,
@@ -100,15 +106,24 @@ pub enum TargetError {
 }
 
 impl TargetError {
-    /// Adds the operation and the file to a SQLite error.
+    /// Adds the operation and the file to a SQLite error. A copy that SQLite finds malformed is
+    /// [`Self::Damaged`]. Call the result on the thread that got the error.
     pub(crate) fn sqlite(
         operation: &'static str,
         path: &Path,
     ) -> impl Fn(rusqlite::Error) -> Self + Copy {
-        move |source| Self::Sqlite {
-            operation,
-            path: path.to_owned(),
-            source,
+        move |source| {
+            let source = sqlite::with_true_cause(source);
+            // A row that is too long for SQLite is no defect of the copy.
+            let is_too_long = source.sqlite_error_code() == Some(ErrorCode::TooBig);
+            if sqlite::shows_corruption(&source) && !is_too_long {
+                return Self::corrupt(path, source.to_string());
+            }
+            Self::Sqlite {
+                operation,
+                path: path.to_owned(),
+                source,
+            }
         }
     }
 

@@ -13,7 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use super::{Expected, TargetError, redb_v2, sqlite};
+use super::sqlite::{self, Purpose, Unverified};
+use super::{Expected, TargetError, redb_v2};
 use crate::format::Kind;
 use crate::format::digest::Digester;
 use crate::format::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
@@ -30,7 +31,7 @@ fn legacy_part(metadata: &Metadata) -> Metadata {
     }
 }
 
-/// Makes the state machine in the empty `file`, which is at `path`. Nothing in it is checked yet.
+/// Makes the state machine in the empty `file`, which is at `path`. Returns the file if it is SQLite.
 pub(crate) fn build(
     kind: Kind,
     path: &Path,
@@ -38,17 +39,20 @@ pub(crate) fn build(
     feed: Feed,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
-) -> Result<(), TargetError> {
+) -> Result<Option<Unverified>, TargetError> {
     let metadata = &legacy_part(metadata);
     match kind {
-        Kind::Sqlite => sqlite::build_unchecked(path, feed.pairs_only(), metadata, stop),
-        _ => redb_v2::build(path, file, feed, metadata, stop),
+        Kind::Sqlite => {
+            let pairs = feed.pairs_only();
+            sqlite::build(path, Purpose::StateMachine, pairs, metadata, stop).map(Some)
+        }
+        _ => redb_v2::build(path, file, feed, metadata, stop).map(|()| None),
     }
 }
 
-/// Compares all of the finished file with the legacy part of `source`.
+/// Compares all of the finished file with the legacy part of `source`. `sqlite` is the result of [`build`].
 pub(crate) fn verify(
-    kind: Kind,
+    sqlite: Option<Unverified>,
     path: &Path,
     file: &File,
     source: Expected<'_>,
@@ -61,10 +65,9 @@ pub(crate) fn verify(
             ..*source.read
         },
         metadata: &legacy_part(source.metadata),
-        ..source
     };
-    match kind {
-        Kind::Sqlite => sqlite::verify(path, expected, control),
-        _ => redb_v2::verify(path, file, expected, control),
+    match sqlite {
+        Some(copy) => copy.verify(expected, None, control),
+        None => redb_v2::verify(path, file, expected, control),
     }
 }

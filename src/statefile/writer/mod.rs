@@ -18,7 +18,7 @@ pub use self::error::TargetError;
 use super::copy_rows::{ReadSummary, SampledRow};
 use super::progress_and_cancel::{CopyControl, VerifiedPart};
 use super::reader::Metadata;
-use crate::format::checksum::{CHECKSUM, RowSum};
+use crate::format::checksum::CHECKSUM;
 use crate::format::digest::RowsDigest;
 use crate::format::expiry::Expiries;
 use crate::format::redb::tables;
@@ -31,8 +31,6 @@ type Records = BTreeMap<String, Vec<u8>>;
 pub(crate) struct Expected<'a> {
     /// What was read from the source.
     pub(crate) read: &'a ReadSummary,
-    /// The sum of the pairs that were read.
-    pub(crate) pair_sum: RowSum,
     /// The source's metadata.
     pub(crate) metadata: &'a Metadata,
 }

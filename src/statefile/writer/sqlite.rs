@@ -3,10 +3,12 @@
 //! SQLite creates the tables, the `loader` writes the pairs and their index, and SQLite adds all other
 //! rows. The file needs no journal, because it is temporary until it is complete, verified and durable.
 //!
-//! Invariant: no file that the loader has written is used before SQLite has checked its b-trees and the
-//! checksums of its pages.
+//! Invariant: no file that the loader has written is used before its table and its index are compared with
+//! the rows that it was given. Only [`build`] runs the loader. It returns an [`Unverified`], which empties
+//! the file unless its verification passes.
 
 mod loader;
+mod search;
 mod verify;
 
 use std::ffi::c_int;
@@ -18,7 +20,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
 use self::loader::Roots;
-pub(crate) use self::verify::{verify, verify_pages, verify_sample};
+pub(crate) use self::verify::{Purpose, Unverified};
 use super::TargetError;
 use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::sqlite;
@@ -36,38 +38,20 @@ pub(crate) const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs
 /// SQLite instructions between two checks of the stop flag: some hundred rows.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 1_000;
 
-/// Makes the tables in the empty file `path`, fills them, and checks the pages. The rows may come in any
-/// order, but key order is several times faster.
+/// Makes the tables in the empty file `path`, and fills them. The rows may come in any order, but key order
+/// is several times faster.
 pub(crate) fn build(
     path: &Path,
-    feed: Feed,
-    metadata: &Metadata,
-    stop: &Arc<AtomicBool>,
-) -> Result<(), TargetError> {
-    let mut connection = fill(path, feed, metadata, stop)?;
-    verify::check_pages(&mut connection, path, stop, || {})?.require_intact(path)?;
-    finish(connection, path)
-}
-
-/// Like [`build`], but leaves the check of the pages to [`verify`], [`verify_sample`] or
-/// [`verify_pages`]. The caller must run one of them.
-pub(crate) fn build_unchecked(
-    path: &Path,
-    feed: Feed,
-    metadata: &Metadata,
-    stop: &Arc<AtomicBool>,
-) -> Result<(), TargetError> {
-    finish(fill(path, feed, metadata, stop)?, path)
-}
-
-fn fill(
-    path: &Path,
+    purpose: Purpose,
     mut feed: Feed,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
-) -> Result<Connection, TargetError> {
+) -> Result<Unverified, TargetError> {
+    let mut copy = Unverified::begin(path, purpose)?;
     let roots = create_tables(path)?;
     loader::load(path, roots, &mut feed, stop)?;
+    // The feed's current row is the first one that the loader has left.
+    copy.is_in_key_order = feed.row().is_none();
 
     let failed = |operation| error_or_stopped(operation, path, stop);
     let mut connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
@@ -77,8 +61,17 @@ fn fill(
     connection
         .progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(rest_or_stop(stop)))
         .map_err(failed("watch"))?;
-    insert_other_rows(&connection, feed, metadata).map_err(failed("write rows to"))?;
-    Ok(connection)
+    insert_other_rows(&connection, &mut feed, metadata).map_err(failed("write rows to"))?;
+    // Without the sum the source has failed, and so does the verification.
+    copy.pair_sum = feed.pair_sum().unwrap_or_default();
+    if purpose == Purpose::StateMachine {
+        // The file then records that it is in WAL mode. It has no `-wal` file yet.
+        connection
+            .pragma_update(None, "journal_mode", "WAL")
+            .map_err(TargetError::sqlite("finish", path))?;
+    }
+    close(connection, path)?;
+    Ok(copy)
 }
 
 fn create_tables(path: &Path) -> Result<Roots, TargetError> {
@@ -89,14 +82,6 @@ fn create_tables(path: &Path) -> Result<Roots, TargetError> {
         .map_err(failed("create the tables of"))?;
     close(connection, path)?;
     Ok(roots)
-}
-
-/// The file then records that it is in WAL mode. It has no `-wal` file yet.
-fn finish(connection: Connection, path: &Path) -> Result<(), TargetError> {
-    connection
-        .pragma_update(None, "journal_mode", "WAL")
-        .map_err(TargetError::sqlite("finish", path))?;
-    close(connection, path)
 }
 
 /// Makes an empty state machine in the empty file `path`.
@@ -164,7 +149,7 @@ fn rest_or_stop(stop: &Arc<AtomicBool>) -> impl FnMut() -> bool + Send + 'static
 /// Inserts the pairs that the loader has left, the metadata, the TTLs and the idempotent writes.
 fn insert_other_rows(
     connection: &Connection,
-    mut feed: Feed,
+    feed: &mut Feed,
     metadata: &Metadata,
 ) -> rusqlite::Result<()> {
     connection.execute_batch("BEGIN")?;

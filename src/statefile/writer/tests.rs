@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 
 use rusqlite::Connection;
 
+use super::sqlite::{Purpose, Unverified};
 use super::{Expected, TargetError, redb, sqlite};
 use crate::format::checksum::RowSum;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
@@ -40,7 +41,7 @@ struct WrittenCopy {
 /// Pairs: `key-001` with `value-001`, and so on; row n is the n-th.
 const PAIRS: u64 = 300;
 const WRITES: u64 = 5000;
-/// What a sampled verification looks at; the other rows it does not compare.
+/// A row of the sample.
 const SAMPLED: u64 = 50;
 
 fn pair(n: u64) -> (String, String) {
@@ -107,7 +108,11 @@ impl WrittenCopy {
 
     fn sqlite() -> Self {
         let stop = Arc::<AtomicBool>::default();
-        Self::made(|path, _, feed| sqlite::build(path, feed, &metadata(), &stop))
+        Self::made(|path, _, feed| {
+            let built = sqlite::build(path, Purpose::StateMachine, feed, &metadata(), &stop);
+            // Each verification gets a copy of this file.
+            built.map(std::mem::forget)
+        })
     }
 
     fn redb() -> Self {
@@ -118,11 +123,6 @@ impl WrittenCopy {
     fn expected(&self) -> Expected<'_> {
         Expected {
             read: &self.read,
-            pair_sum: (1..=PAIRS)
-                .map(pair)
-                .fold(RowSum::default(), |sum, (key, value)| {
-                    sum + RowSum::pair(&key, &value)
-                }),
             metadata: &self.metadata,
         }
     }
@@ -130,10 +130,16 @@ impl WrittenCopy {
     /// All of it, and with a sample.
     fn verify_sqlite(&self) -> [Result<(), TargetError>; 2] {
         let sample = sample();
-        [
-            sqlite::verify(&self.path, self.expected(), &control()),
-            sqlite::verify_sample(&self.path, self.expected(), &sample, &control()),
-        ]
+        let pairs = (1..=PAIRS).map(pair);
+        let pair_sum = pairs.fold(RowSum::default(), |sum, (key, value)| {
+            sum + RowSum::pair(&key, &value)
+        });
+        [None, Some(&sample[..])].map(|sample| {
+            // A verification that fails empties its file.
+            let path = self.path.with_file_name("verified");
+            std::fs::copy(&self.path, &path).unwrap();
+            Unverified::of_sorted_rows(&path, pair_sum).verify(self.expected(), sample, &control())
+        })
     }
 
     fn verify_redb(&self) -> [Result<(), TargetError>; 2] {
@@ -217,22 +223,22 @@ fn found(verified: Result<(), TargetError>) -> Found {
 
 #[test]
 fn any_change_in_a_sqlite_copy_is_detected() {
-    use Found::{Backend, Corruption, Count, Digest, Metadata, Nothing, Value};
+    use Found::{Corruption, Count, Digest, Metadata, Nothing, Value};
     // The change, then what a complete verification and one with a sample find.
     let changes = [
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-050'", [Digest, Value]),
-        ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-051'", [Digest, Nothing]),
-        ("UPDATE state_machine_kv SET value = CAST(value AS BLOB) WHERE key = 'key-051'", [Backend, Nothing]),
+        ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-051'", [Digest; 2]),
+        ("UPDATE state_machine_kv SET value = CAST(value AS BLOB) WHERE key = 'key-051'", [Corruption; 2]),
         ("UPDATE state_machine_kv SET key = 'key-050-' WHERE key = 'key-050'", [Digest, Value]),
         // Two rows have each other's values, or places.
         ("UPDATE state_machine_kv SET value = 'value-' || CASE key WHEN 'key-050' THEN '051' ELSE '050' END
              WHERE key IN ('key-050', 'key-051')", [Digest, Value]),
         ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 50;
           UPDATE state_machine_kv SET rowid = 50 WHERE rowid = 51;
-          UPDATE state_machine_kv SET rowid = 51 WHERE rowid = 1000", [Corruption, Nothing]),
-        ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 300", [Corruption, Nothing]),
+          UPDATE state_machine_kv SET rowid = 51 WHERE rowid = 1000", [Corruption; 2]),
+        ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 300", [Corruption; 2]),
         ("DELETE FROM state_machine_kv WHERE key = 'key-300'", [Count, Count]),
-        ("DELETE FROM state_machine_kv WHERE key = 'key-051'", [Corruption, Count]),
+        ("DELETE FROM state_machine_kv WHERE key = 'key-051'", [Corruption; 2]),
         ("DELETE FROM state_machine_kv", [Count, Count]),
         ("INSERT INTO state_machine_kv VALUES ('key-301', 'value')", [Count, Count]),
         ("UPDATE state_machine_meta SET value = x'00' WHERE key = 'last_applied_log'", [Metadata; 2]),
@@ -275,8 +281,11 @@ fn an_index_that_disagrees_with_its_table_is_found() {
         let copy = WrittenCopy::sqlite();
         copy.execute(both);
         copy.execute_on_the_table_alone("state_machine_kv", table);
-        let [all, _] = copy.verify_sqlite();
-        assert_eq!(found(all), Found::Corruption, "{both}");
+        assert_eq!(
+            copy.verify_sqlite().map(found),
+            [Found::Corruption; 2],
+            "{both}"
+        );
     }
     // The same of idempotent writes, which both verifications read completely.
     let change = "DELETE FROM aspen_idempotency WHERE log_index = 20";

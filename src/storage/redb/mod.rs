@@ -378,10 +378,12 @@ impl backend::StorageBackend for RedbBackend {
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
         let (view, metadata) = self.view_for_copy(to)?;
-        snapshot_file::write(to, &metadata, &self.stop, |sender| {
-            view.send_rows(&metadata, sender)
+        let metadata = &metadata;
+        // The view ends before the verification, because the file grows while it pins a commit.
+        snapshot_file::write(to, metadata, &self.stop, move |sender| {
+            view.send_rows(metadata, sender)
         })?;
-        Ok(Applied::from(&metadata))
+        Ok(Applied::from(metadata))
     }
 
     fn with_view<T>(

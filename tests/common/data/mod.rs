@@ -4,6 +4,7 @@
 pub mod corruption;
 pub mod fixture;
 pub mod killed;
+pub mod loader_defects;
 pub mod outcome;
 pub mod read;
 pub mod recorded;

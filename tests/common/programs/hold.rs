@@ -28,10 +28,15 @@ impl Hold {
         self.0.join("hold")
     }
 
+    /// The variable of a program that obeys this hold.
+    pub fn variable(&self) -> (&'static str, String) {
+        ("ASPEN_TEST_HOLD_FILE", self.file().display().to_string())
+    }
+
     /// The variables of a node that migrates live, obeys this hold, and keeps the shortest log.
     pub fn environment(&self) -> [(&'static str, String); 3] {
         [
-            ("ASPEN_TEST_HOLD_FILE", self.file().display().to_string()),
+            self.variable(),
             ("ASPEN_MIGRATION__MODE", "live".to_owned()),
             ("ASPEN_RAFT__LOG_KEEP", "1MiB".to_owned()),
         ]
@@ -51,6 +56,12 @@ impl Hold {
     pub fn run_to(&self, step: &str) {
         self.move_to(step);
         eventually(step, || self.0.join(step).exists());
+    }
+
+    /// Holds at `step`, also if that was reached before.
+    pub fn return_to(&self, step: &str) {
+        let _ = std::fs::remove_file(self.0.join(step));
+        self.move_to(step);
     }
 
     pub fn release(&self) {

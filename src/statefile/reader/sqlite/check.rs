@@ -25,15 +25,12 @@ use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
 use crate::format::checksum::RowSum;
-use crate::format::sqlite::KV;
 use crate::format::sqlite::tree_check::first_defect;
+use crate::format::sqlite::{KV, SEARCH_INDEX};
 use crate::fs::sqlite_vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::statefile::reader::StopScan;
-
-const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
-     INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
 /// The sum of the pairs of an intact file, or the first defect.
 pub(crate) type SumOrDefect = Result<RowSum, String>;
@@ -124,7 +121,7 @@ impl SqliteReader {
             StopScan::when(!descends || stopped())
         };
         with_large_scan(role, || self.scan_table_backwards(&mut add_row))?;
-        let mut search = self.context(self.connection.prepare(SEARCH))?;
+        let mut search = self.context(self.connection.prepare(SEARCH_INDEX))?;
         let (mut is_found, mut last) = (Ok(true), None::<String>);
         let mut remove_entry = |row: i64, key: &str, _: &str| {
             let ascends = last.as_deref().is_none_or(|last| last < key);

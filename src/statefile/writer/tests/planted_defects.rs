@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::fs::sqlite_vfs::page_checksum::PAGE_BYTES;
+use crate::os::exit::Exit;
 
 /// Where the header has the number of pages.
 const PAGE_COUNT_AT: usize = 28;
@@ -93,48 +94,37 @@ fn copy_with(defect: fn(&mut Pages)) -> WrittenCopy {
     copy
 }
 
-/// Whether the copy fails with a complete verification, with a sample, and with none.
-fn failures(copy: &WrittenCopy) -> [bool; 3] {
-    let [all, sample] = copy.verify_sqlite();
-    let none = sqlite::verify_pages(&copy.path, copy.expected(), &control());
-    [all.is_err(), sample.is_err(), none.is_err()]
+/// The exit code of a verification, without a sample and with one.
+fn exits(copy: &WrittenCopy) -> [Exit; 2] {
+    let exit = |verified: Result<(), TargetError>| {
+        verified.map_or_else(|error| error.exit(), |()| Exit::Ok)
+    };
+    copy.verify_sqlite().map(exit)
 }
 
 #[test]
-fn a_defect_in_the_structure_fails_a_copy_even_without_verification() {
+fn a_defect_in_the_structure_or_the_content_fails_a_copy_as_wrong_data() {
     let defects = [
         wrong_separator_in_the_table,
         leaf_that_its_parent_lacks,
         page_that_was_never_written,
         page_that_no_tree_has,
         swapped_rows,
-    ];
-    assert_eq!(failures(&copy_with(|_| {})), [false; 3]);
-    for (n, defect) in defects.into_iter().enumerate() {
-        let copy = copy_with(defect);
-        copy.renew_page_checksums();
-        assert_eq!(failures(&copy), [true; 3], "defect {n}");
-    }
-}
-
-/// SQLite's check of the trees does not look into records.
-#[test]
-fn a_defect_in_the_content_fails_the_complete_verification() {
-    let defects = [
         wrong_separator_in_the_index,
         swapped_index_entries,
         swapped_values,
     ];
+    assert_eq!(exits(&copy_with(|_| {})), [Exit::Ok; 2]);
     for (n, defect) in defects.into_iter().enumerate() {
         let copy = copy_with(defect);
         copy.renew_page_checksums();
-        assert!(failures(&copy)[0], "defect {n}");
+        assert_eq!(exits(&copy), [Exit::Data; 2], "defect {n}");
     }
 }
 
 /// The node would refuse to read such a page.
 #[test]
-fn a_wrong_checksum_on_any_page_fails_a_copy_even_without_verification() {
+fn a_wrong_checksum_on_any_page_fails_a_copy() {
     let copy = WrittenCopy::sqlite();
     let intact = std::fs::read(&copy.path).unwrap();
     let last = intact.len() / PAGE_BYTES;
@@ -142,7 +132,7 @@ fn a_wrong_checksum_on_any_page_fails_a_copy_even_without_verification() {
         let at = Pages::start_of(number + 1) - page_checksum::RESERVED_BYTES;
         let write = |byte| copy.file.write_all_at(&[byte], at as u64).unwrap();
         write(!intact[at]);
-        assert_eq!(failures(&copy), [true; 3], "page {number}");
+        assert_eq!(exits(&copy), [Exit::Data; 2], "page {number}");
         write(intact[at]);
     }
 }

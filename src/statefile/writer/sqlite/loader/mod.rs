@@ -5,7 +5,7 @@
 //! page is written once. This file encodes the cells, `btree` puts them into pages, and `page_writer`
 //! appends those to the file.
 //!
-//! Nothing trusts the result: SQLite checks it before it is used (`super::verify`).
+//! Nothing trusts the result: it is compared with the rows before it is used (`super::verify`).
 
 mod btree;
 mod page_writer;

@@ -7,16 +7,18 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use common::loader_defects::Defect;
 use proptest::prelude::*;
 
 use super::*;
 use crate::format::sqlite::pages::PAGE_COUNT_AT;
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES};
-use crate::statefile::copy_rows::{RowSender, stream_rows};
+use crate::statefile::copy_rows::{ReadSummary, RowSender, stream_rows};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
-use crate::statefile::writer::sqlite::{build, create_tables};
+use crate::statefile::writer::Expected;
+use crate::statefile::writer::sqlite::{Purpose, build, create_tables};
 
 type Rows = BTreeMap<String, String>;
 
@@ -84,6 +86,23 @@ impl Database {
         database
     }
 
+    /// Builds a snapshot, and verifies it after `change` has run.
+    fn build<'a>(
+        &self,
+        rows: impl IntoIterator<Item = (&'a String, &'a String)> + Send,
+        change: impl FnOnce(&Path),
+    ) -> Result<(), TargetError> {
+        let (metadata, stop) = (Metadata::default(), Arc::default());
+        let write = |feed| build(&self.path, Purpose::Snapshot, feed, &metadata, &stop);
+        let (copy, read) = feed(rows, write)?;
+        change(&self.path);
+        let expected = Expected {
+            read: &read,
+            metadata: &metadata,
+        };
+        copy.verify(expected, None, &CopyControl::unwatched(&stop))
+    }
+
     fn connect(&self) -> Connection {
         let connection = Connection::open(&self.path).unwrap();
         let unsynced = connection.pragma_update(None, "synchronous", "OFF");
@@ -109,16 +128,16 @@ fn offset(number: PageNumber) -> u64 {
     u64::from(number - 1) * PAGE_BYTES as u64
 }
 
-fn feed<'a>(
+fn feed<'a, T>(
     rows: impl IntoIterator<Item = (&'a String, &'a String)> + Send,
-    write: impl FnOnce(Feed) -> Result<(), TargetError>,
-) -> Result<(), TargetError> {
+    write: impl FnOnce(Feed) -> Result<T, TargetError>,
+) -> Result<(T, ReadSummary), TargetError> {
     let scan = |sender: &mut RowSender<'_>| {
         let mut rows = rows.into_iter();
         let _ = rows.try_for_each(|(key, value)| sender.row(key, value));
         Ok(())
     };
-    stream_rows(scan, 0, &CopyControl::unwatched(&Arc::default()), write).map(drop)
+    stream_rows(scan, 0, &CopyControl::unwatched(&Arc::default()), write)
 }
 
 /// Record lengths at which something changes: a varint grows, a record first overflows in an index or a
@@ -167,6 +186,7 @@ proptest! {
         deletes in prop::collection::vec(any::<prop::sample::Index>(), 0..120),
     ) {
         let mut rows = Rows::from_iter(rows);
+        Database::new().build(&rows, |_| {}).unwrap();
         let padding = pages_before_lock_page.map(|pages| LOCK_PAGE - 1 - pages);
         let database = Database::loaded(&rows, padding);
         database.assert_has(&rows);
@@ -255,17 +275,48 @@ fn rows_that_are_out_of_order_are_left_to_sqlite() {
     let rows = numbered(3_000, 10, 100);
     let (early, late): (Vec<_>, Vec<_>) = rows.iter().partition(|(key, _)| !key.ends_with('7'));
     let database = Database::new();
-    let write = |feed| build(&database.path, feed, &Metadata::default(), &Arc::default());
-    feed(early.into_iter().chain(late), write).unwrap();
+    database
+        .build(early.into_iter().chain(late), |_| {})
+        .unwrap();
     database.assert_has(&rows);
+}
+
+#[test]
+fn a_defect_in_the_index_is_found_in_whatever_order_the_rows_came() {
+    let rows = numbered(3_000, 10, 1);
+    for is_late in [|_: &str| false, |key: &str| key.ends_with("77")] {
+        let (late, early): (Vec<_>, Vec<_>) = rows.iter().partition(|(key, _)| is_late(key));
+        for defect in Defect::ALL {
+            let database = Database::new();
+            let given = early.iter().chain(&late).copied();
+            let error = database
+                .build(given, |path| defect.plant(path))
+                .unwrap_err();
+            assert!(
+                matches!(error, TargetError::Damaged { .. }),
+                "{defect:?}: {error}"
+            );
+            assert_eq!(database.pages(), 0, "{defect:?}");
+        }
+    }
+}
+
+#[test]
+fn a_file_that_is_never_verified_is_emptied() {
+    let database = Database::new();
+    let (metadata, stop) = (Metadata::default(), Arc::default());
+    let write = |feed| build(&database.path, Purpose::Snapshot, feed, &metadata, &stop);
+    let (copy, _) = feed(&numbered(10, 10, 10), write).unwrap();
+    assert_ne!(database.pages(), 0);
+    drop(copy);
+    assert_eq!(database.pages(), 0);
 }
 
 #[test]
 fn a_repeated_key_is_an_error() {
     let rows = numbered(1, 10, 100);
     let database = Database::new();
-    let write = |feed| build(&database.path, feed, &Metadata::default(), &Arc::default());
-    let result = feed(rows.iter().chain(&rows), write);
+    let result = database.build(rows.iter().chain(&rows), |_| {});
     assert!(matches!(result, Err(TargetError::Sqlite { .. })));
 }
 
