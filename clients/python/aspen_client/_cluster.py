@@ -131,6 +131,8 @@ class Cluster(ABC):
 
         `on_failure` gets the error of each round that is followed by another one.
         """
+        for endpoint in self.endpoints:
+            endpoint.name.prefetch()
         deadline = deadline or Deadline(self.timeout + wait)
         # A hung node must leave time for the others. A single endpoint may be a load
         # balancer, which sends the next attempt to another node.

@@ -1,7 +1,8 @@
 """Looks a host name up, and outlasts a failure of DNS.
 
 Only a new connection needs the addresses. The last ones stay in use while lookups fail
-or hang. A lookup cannot be interrupted, so it runs in a thread, one at a time.
+or hang. A spare node is needed when it may be too late to ask, so its name is looked up
+in advance. A lookup cannot be interrupted, so it runs in a thread, one at a time.
 """
 
 import ipaddress
@@ -11,10 +12,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from ._clock import Deadline
-from ._process import this_process
+from ._process import this_process, threads_are_safe
 
 # Seconds for which the result of a lookup is used without another one.
 FRESH = 1
+# Seconds after which a client that is in use looks up a name that it has not needed.
+SPARE_FRESH = 30
 # Seconds by which a lookup may delay a connection that has earlier addresses to use.
 REFRESH_WAIT = 0.1
 # Seconds between two checks whether a lookup has ended.
@@ -30,10 +33,19 @@ class Name:
         self._host = host
         self._addresses: list[str] = []
         self._lookup: Lookup | None = None
+        self._next_prefetch = Deadline(0)
         self._is_literal = False
         with suppress(ValueError):
             self._addresses = [str(ipaddress.ip_address(host))]
             self._is_literal = True
+
+    def prefetch(self) -> None:
+        """Starts a lookup if one is due, and does not wait for it."""
+        if self._is_literal or not self._next_prefetch.has_passed():
+            return
+        if threads_are_safe():
+            self._next_prefetch = Deadline(FRESH)
+            self._current_lookup()
 
     async def resolve(
         self, seconds: float, sleep: Callable[[float], Awaitable[None]]
@@ -72,6 +84,7 @@ class Name:
         try:
             found = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
             self._addresses = [str(address[0]) for *_, address in found]
+            self._next_prefetch = Deadline(SPARE_FRESH)
         except OSError as error:
             lookup.error = error
         except UnicodeError as error:  # A label is empty or too long.

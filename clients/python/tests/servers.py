@@ -10,6 +10,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
@@ -18,7 +19,15 @@ from aspen_client import Client
 BUILT_NODE = Path(__file__).parent / "../../../target/debug/aspen-node"
 # Only turns a hang into a failure.
 LONG = 120
+TOKEN = "the-token-of-the-tests"
 GONE = 410, {}, b'{"error": {"code": "history_gone", "message": "gone"}}'
+
+
+def until(condition):
+    end = time.monotonic() + LONG
+    while not condition():
+        assert time.monotonic() < end, "the condition never held"
+        time.sleep(0.01)
 
 
 def reserve_address(test):

@@ -8,9 +8,7 @@ from unittest import mock
 
 from aspen_client import Batch, Conflict, Denied, Refused, Unavailable
 from both_clients import WithAsyncClient, WithClient
-from servers import LONG, Proxy, empty_node, reserve_address
-
-TOKEN = "the-token-of-the-tests"
+from servers import LONG, TOKEN, Proxy, empty_node, reserve_address, until
 
 
 class Settings(WithClient):
@@ -214,6 +212,29 @@ class Names(WithClient):
             for _ in range(2):
                 self.client.count()
                 self.assertTrue(looked_up.acquire(timeout=LONG))
+
+    def test_a_spare_endpoint_is_looked_up_before_it_is_needed(self):
+        def lookup(host, *_, **__):
+            if host == "spare.invalid" and failures:
+                raise failures.pop()
+            return self.succeed()
+
+        def has_spare_address():
+            self.assertEqual(client.count(), 1)
+            return client._cluster.endpoints[1].name._addresses
+
+        failures = [socket.gaierror()]
+        used = Proxy(self, None, lambda *_: (200, {}, b'{"count": 1}'))
+        endpoints = [f"used.invalid:{used.server_port}", f"spare.invalid:{self.port}"]
+        client = self.connect(endpoints, timeout=LONG)
+        with (
+            self.dns(lookup) as dns,
+            mock.patch("aspen_client._cluster.ATTEMPT_TIMEOUT", LONG),
+        ):
+            until(has_spare_address)
+            dns.side_effect = socket.gaierror
+            used.rule = lambda *_: None
+            self.assertEqual(client.count(), 3)
 
     def test_a_lookup_that_hangs_leaves_time_for_the_next_endpoint(self):
         endpoints = [f"{host}:{self.port}" for host in ("node.invalid", "127.0.0.1")]
