@@ -126,7 +126,8 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
         return PendingContext(self._mirror(prefix))
 
     async def _mirror(self, prefix: str) -> AsyncMirror:
-        return AsyncMirror(self._cluster, prefix, await self.snapshot(prefix))
+        keys = await snapshot(self._cluster, prefix, may_queue=False)
+        return AsyncMirror(self._cluster, prefix, keys)
 
     def lock(self, key: str, *, ttl: int = 15) -> PendingContext[AsyncLock]:
         """Acquires a lock, waiting for as long as someone else holds it.

@@ -14,18 +14,9 @@ from typing import Any, TypeVar
 
 from ._aiohttp import Connection
 from ._clock import Deadline
-from ._cluster import (
-    CLEANUP_WAIT,
-    Cluster,
-    Flag,
-    Job,
-    OnFailure,
-    Response,
-    Work,
-    encode,
-)
+from ._cluster import CLEANUP_WAIT, Cluster, Flag, Job, OnFailure, Response, Work
 from ._endpoint import Endpoint, RawResponse, Request
-from ._errors import AspenError
+from ._errors import AspenError, Unavailable
 from ._process import Process, this_process
 from ._settings import Settings
 
@@ -83,6 +74,7 @@ class LoopState:
 
     def __init__(self) -> None:
         self.calls = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        self.queue_deadline = Deadline(0)
         self.idle: Idle = defaultdict(list)
         self.cleanups: set[asyncio.Task[Any]] = set()
         self.closer = _close_at_shutdown(self.idle)
@@ -138,18 +130,32 @@ class AsyncCluster(Cluster):
         task.add_done_callback(cleanups.discard)
         return task
 
-    async def call(
-        self,
-        method: str,
-        target: str,
-        body: object = None,
-        on_failure: OnFailure | None = None,
+    async def send_in_turn(
+        self, request: Request, on_failure: OnFailure | None
     ) -> Response:
-        # Those ahead in the queue have earlier deadlines, so this one holds too.
-        deadline = self.deadline()
-        request = encode(method, target, body)
-        async with (await self._state()).calls:
-            return await self.send(request, deadline=deadline, on_failure=on_failure)
+        """The time limit begins again whenever a node serves a call that is ahead.
+
+        So a long queue fails no call, and an outage fails all of them in time.
+        """
+        state = await self._state()
+        own_deadline = self.deadline()
+        async with state.calls:
+            deadline = max(own_deadline, state.queue_deadline, key=Deadline.left)
+            if deadline.has_passed():
+                raise Unavailable(
+                    f"the request was not sent: for {self.timeout:g} s, no node has "
+                    "served the calls ahead of it in the client's queue"
+                )
+            try:
+                response = await self.send(
+                    request, deadline=deadline, on_failure=on_failure
+                )
+            except AspenError as error:
+                if not isinstance(error, Unavailable):
+                    state.queue_deadline = self.deadline()
+                raise
+            state.queue_deadline = self.deadline()
+            return response
 
     async def exchange(
         self,

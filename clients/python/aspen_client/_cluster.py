@@ -114,9 +114,20 @@ class Cluster(ABC):
         target: str,
         body: object = None,
         on_failure: OnFailure | None = None,
+        *,
+        may_queue: bool = True,
     ) -> Response:
-        """An ordinary request. Unlike a poll or a renewal, it may have to queue."""
-        return await self.send(encode(method, target, body), on_failure=on_failure)
+        """An ordinary request. One for a lock, a watch or a mirror must not queue."""
+        request = encode(method, target, body)
+        if may_queue:
+            return await self.send_in_turn(request, on_failure)
+        return await self.send(request, on_failure=on_failure)
+
+    async def send_in_turn(
+        self, request: Request, on_failure: OnFailure | None
+    ) -> Response:
+        """Threads need no queue, because their number limits the requests."""
+        return await self.send(request, on_failure=on_failure)
 
     async def send(
         self,

@@ -57,11 +57,14 @@ async def page(
     prefix: str,
     after: str | None,
     on_failure: OnFailure | None = None,
+    *,
+    may_queue: bool = True,
 ) -> Response:
     query = {"prefix": text(prefix), "limit": PAGE_PAIRS}
     if after is not None:
         query["after"] = after
-    return await cluster.call("GET", "/api/kv?" + urlencode(query), None, on_failure)
+    target = "/api/kv?" + urlencode(query)
+    return await cluster.call("GET", target, None, on_failure, may_queue=may_queue)
 
 
 def pairs(page: Response) -> Iterator[tuple[str, str]]:
@@ -69,12 +72,16 @@ def pairs(page: Response) -> Iterator[tuple[str, str]]:
 
 
 async def snapshot(
-    cluster: Cluster, prefix: str, on_failure: OnFailure | None = None
+    cluster: Cluster,
+    prefix: str,
+    on_failure: OnFailure | None = None,
+    *,
+    may_queue: bool = True,
 ) -> Snapshot:
     deadline = cluster.deadline()
     while True:
         try:
-            return await _read_and_catch_up(cluster, prefix, on_failure)
+            return await _read_and_catch_up(cluster, prefix, on_failure, may_queue)
         except HistoryGone:
             if deadline.left() <= PAUSE:
                 raise
@@ -82,14 +89,14 @@ async def snapshot(
 
 
 async def _read_and_catch_up(
-    cluster: Cluster, prefix: str, on_failure: OnFailure | None
+    cluster: Cluster, prefix: str, on_failure: OnFailure | None, may_queue: bool
 ) -> Snapshot:
     """Each page is of its own moment. The writes in between bring all to the last."""
     values: dict[str, str] = {}
     indexes = []
     after = None
     while True:
-        response = await page(cluster, prefix, after, on_failure)
+        response = await page(cluster, prefix, after, on_failure, may_queue=may_queue)
         values.update(pairs(response))
         indexes.append(response.index)
         if (after := response.body["next"]) is None:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from ._batch import Batch
 from ._blocking import run
 from ._clock import Deadline, now
-from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Flag, Job, encode
+from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Flag, Job, Response, encode
 from ._endpoint import Endpoint, Request
 from ._errors import AspenError, Conflict, HistoryGone, LockLost
 from ._listing import key_path
@@ -259,7 +259,7 @@ class Lease:
             try:
                 if after is None:
                     # The watch has missed changes, as after a restore.
-                    read = await self._cluster.call("GET", key_path(self.key))
+                    read = await _read(self._cluster, self.key)
                     after = read.index
                     if read.body.get("value") != self._holder:
                         self._end_as_taken()
@@ -377,12 +377,16 @@ class NoWatch(Exception):
     """The nodes have no room for another watch."""
 
 
+async def _read(cluster: Cluster, key: str) -> Response:
+    return await cluster.call("GET", key_path(key), may_queue=False)
+
+
 async def _wait_for_vacancy(cluster: Cluster, key: str, end: Deadline) -> None:
     def give_up_if_full(error: AspenError) -> None:
         if error.code == "too_many_watchers":
             raise NoWatch
 
-    read = await cluster.call("GET", key_path(key))
+    read = await _read(cluster, key)
     if "value" not in read.body:
         return
     cursor = Cursor(cluster, {"key": key}, read.index)

@@ -113,7 +113,9 @@ class Follower:
         while not self._closed.is_set():
             try:
                 if cursor is None:
-                    latest = await snapshot(self._cluster, self._prefix, self._report)
+                    latest = await snapshot(
+                        self._cluster, self._prefix, self._report, may_queue=False
+                    )
                     cursor = self._cursor_at(latest)
                     if is_behind:
                         latest = self._unless_same(latest)

@@ -52,7 +52,7 @@ class Cursor:
         if after is None:
             # Fixes the start, so that no write after this call is missed.
             target = "/api/watch?" + urlencode({**keys, "wait": 0})
-            after = (await cluster.call("GET", target)).body["index"]
+            after = (await cluster.call("GET", target, may_queue=False)).body["index"]
         return cls(cluster, keys, after)
 
     async def next(self) -> Write:

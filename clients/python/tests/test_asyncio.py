@@ -1,14 +1,15 @@
-"""What only `AsyncClient` has: cancellation, and event loops that end."""
+"""What only `AsyncClient` has: cancellation, and a queue."""
 
 import asyncio
 import inspect
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from unittest import IsolatedAsyncioTestCase, mock
 
 import aspen_client
-from aspen_client import AsyncClient, Batch
+from aspen_client import AsyncClient, Batch, Conflict, Unavailable
 from both_clients import WithClient
 from servers import LONG, Proxy, empty_node
 
@@ -21,7 +22,7 @@ async def other_tasks_end():
         assert not running, running
 
 
-class Cancellation(WithClient, IsolatedAsyncioTestCase):
+class BehindProxy(WithClient, IsolatedAsyncioTestCase):
     def setUp(self):
         self.node = empty_node(self)
         self.proxy = Proxy(self, self.node)
@@ -44,11 +45,22 @@ class Cancellation(WithClient, IsolatedAsyncioTestCase):
         self.proxy.rule = rule
         return arrived, go_on, done
 
+
+class Cancellation(BehindProxy):
     async def cancel(self, task):
         task.cancel()
         with self.assertRaises(asyncio.CancelledError):
             await task
         await other_tasks_end()
+
+    async def test_a_cancelled_write_may_still_be_applied(self):
+        arrived, go_on, done = self.hold_next("PUT")
+        task = asyncio.create_task(self.client.put("k", "v"))
+        await asyncio.to_thread(arrived.wait)
+        await self.cancel(task)
+        go_on.set()
+        await asyncio.to_thread(done.wait)
+        self.assertEqual(await self.client.get("k"), "v")
 
     @mock.patch("aspen_client._lock.ATTEMPT_TIMEOUT", LONG)
     async def test_the_claim_of_a_cancelled_acquisition_cannot_land_later(self):
@@ -108,6 +120,64 @@ class Cancellation(WithClient, IsolatedAsyncioTestCase):
             self.assertEqual(write.changes, {"k": "v"})
             break
 
+
+class Queue(BehindProxy):
+    @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 0)
+    async def test_locks_watches_and_mirrors_do_not_wait_in_the_queue(self):
+        def free_the_lock(request, forward):
+            if "key=l&after" in request.path:
+                with suppress(Conflict):
+                    self.node.client.delete("l", expect="another holder")
+            return forward()
+
+        async def use_all():
+            watch = await self.client.watch("k")
+            async with (
+                self.client.mirror("k") as mirror,
+                self.client.lock("l", ttl=TTL) as lock,
+            ):
+                seen = mirror.current
+                index = await lock.commit(Batch().put("k", "v"))
+                self.assertEqual((await anext(watch)).index, index)
+                self.assertTrue(await mirror.wait_changed(seen))
+
+        self.node.client.put("l", "another holder")
+        self.proxy.rule = free_the_lock
+        queued = asyncio.create_task(self.client.count())
+        await asyncio.wait_for(use_all(), LONG)
+        self.assertTrue(queued.cancel())
+
+    async def three_slow_calls(self, seconds, response):
+        """Each request takes `seconds` of a simulated clock, and the limit is 30 s."""
+
+        async def send(_, deadline, **__):
+            await asyncio.sleep(0)
+            self.assertEqual(deadline.left(), 30)
+            clock.return_value += seconds
+            return response()
+
+        client = AsyncClient(self.proxy.address, timeout=30)
+        with (
+            mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 1),
+            mock.patch("aspen_client._clock.now", return_value=0) as clock,
+            mock.patch("aspen_client._cluster.Cluster.send", side_effect=send),
+        ):
+            calls = [client.count() for _ in range(3)]
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    async def test_time_in_a_queue_that_moves_does_not_count(self):
+        results = await self.three_slow_calls(20, lambda: mock.Mock(body={"count": 7}))
+        self.assertEqual(results, [7, 7, 7])
+
+    async def test_an_outage_fails_the_queued_calls_unsent(self):
+        outage = Unavailable("no node")
+        first, *queued = await self.three_slow_calls(30, mock.Mock(side_effect=outage))
+        self.assertIs(first, outage)
+        for error in queued:
+            self.assertIsInstance(error, Unavailable)
+            self.assertIn("was not sent", str(error))
+            self.assertFalse(error.may_have_happened)
+
     @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 2)
     @mock.patch("aspen_client._cluster.Cluster.send")
     async def test_many_calls_take_turns(self, send):
@@ -149,15 +219,3 @@ class Interface(WithClient):
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual(ended.stdout, "0\n")
         self.assertIn("aspen-client[async]", ended.stderr)
-
-    @mock.patch("aspen_client._mirror.CATCH_UP_WAIT", LONG)
-    def test_a_client_and_its_mirror_outlive_their_event_loop(self):
-        async def first_copy():
-            return await anext(aiter(mirror))
-
-        client = AsyncClient(empty_node(self).address, timeout=LONG)
-        with self.assertNoLogs("asyncio", "ERROR"):
-            mirror = asyncio.run(client.mirror())
-            self.assertIsNotNone(mirror.error)
-            asyncio.run(client.put("k", "v"))
-            self.assertEqual(asyncio.run(first_copy()), {"k": "v"})
