@@ -6,13 +6,14 @@ import math
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, TypeVar
 
 from . import _keys
 from ._batch import Batch
 from ._errors import Conflict
 from ._keys import Expect
-from ._listing import Snapshot, page, pairs, snapshot, text
+from ._listing import AsyncListing, Snapshot, snapshot, text
 from ._lock import AsyncLock, acquire
 from ._mirror import AsyncMirror
 from ._settings import read_settings
@@ -90,15 +91,9 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
         """Returns the number of keys with this prefix."""
         return await _keys.count(self._cluster, prefix)
 
-    async def list(self, prefix: str = "") -> AsyncIterator[tuple[str, str]]:
+    def list(self, prefix: str = "") -> AsyncIterator[tuple[str, str]]:
         """Yields keys and values in order, for `async for`. See `Client.list`."""
-        after = None
-        while True:
-            response = await page(self._cluster, prefix, after)
-            for pair in pairs(response):
-                yield pair
-            if (after := response.body["next"]) is None:
-                return
+        return AsyncListing(self._cluster, prefix)
 
     async def snapshot(self, prefix: str = "") -> Snapshot:
         """Returns all keys with this prefix, as they were at one moment."""
@@ -107,13 +102,14 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
     def watch(self, prefix: str = "", *, after: int | None = None) -> PendingWatch:
         """Follows the keys with this prefix, from the index `after` or from now on.
 
-        Await the result for an `AsyncWatch`, or use it in `async for`.
+        Await the result for an `AsyncWatch`, or use it in `async for`. "Now" is the
+        moment of that await, or of the first iteration.
         """
-        return PendingWatch(self._watch({"prefix": text(prefix)}, after))
+        return PendingWatch(partial(self._watch, {"prefix": text(prefix)}, after))
 
     def watch_key(self, key: str, *, after: int | None = None) -> PendingWatch:
         """Like `watch`, for a single key."""
-        return PendingWatch(self._watch({"key": text(key)}, after))
+        return PendingWatch(partial(self._watch, {"key": text(key)}, after))
 
     async def _watch(self, keys: dict[str, str], after: int | None) -> AsyncWatch:
         return AsyncWatch(await Cursor.open(self._cluster, keys, after))
@@ -182,6 +178,22 @@ class PendingContext(Pending[Context]):
 
 
 class PendingWatch(Pending[AsyncWatch]):
-    async def __aiter__(self) -> AsyncIterator[Write]:
-        async for write in await self._coroutine:
-            yield write
+    """After a cancelled wait, a generator would end, so this is the iterator itself."""
+
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, AsyncWatch]]) -> None:
+        super().__init__(start())
+        self._start = start
+        self._watch: AsyncWatch | None = None
+
+    def __aiter__(self) -> PendingWatch:
+        return self
+
+    async def __anext__(self) -> Write:
+        if self._watch is None:
+            self.close()  # That coroutine could not run again after a cancellation.
+            watch = await self._start()
+            self._watch = self._watch or watch
+        return await anext(self._watch)
+
+    async def aclose(self) -> None:
+        self.close()

@@ -1,6 +1,7 @@
 """Reads one key, or all keys with a prefix."""
 
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import AsyncIterator, Iterator, Mapping
 from urllib.parse import quote, urlencode
 
 from ._cluster import PAUSE, Cluster, OnFailure, Response
@@ -69,6 +70,34 @@ async def page(
 
 def pairs(page: Response) -> Iterator[tuple[str, str]]:
     return ((pair["key"], pair["value"]) for pair in page.body["pairs"])
+
+
+class AsyncListing(AsyncIterator[tuple[str, str]]):
+    """After a cancelled wait, a generator would end as if there were no more keys."""
+
+    def __init__(self, cluster: Cluster, prefix: str) -> None:
+        self._cluster = cluster
+        self._prefix = prefix
+        self._pending: deque[tuple[str, str]] = deque()
+        self._after: str | None = None
+        self._has_more = True
+
+    async def __anext__(self) -> tuple[str, str]:
+        while self._has_more and not self._pending:
+            after = self._after
+            response = await page(self._cluster, self._prefix, after)
+            # Another task may have read this page meanwhile.
+            if self._has_more and self._after == after:
+                self._pending.extend(pairs(response))
+                self._after = response.body["next"]
+                self._has_more = self._after is not None
+        if not self._pending:
+            raise StopAsyncIteration
+        return self._pending.popleft()
+
+    async def aclose(self) -> None:
+        self._has_more = False
+        self._pending.clear()
 
 
 async def snapshot(

@@ -79,7 +79,8 @@ class Cursor:
         deadline: Deadline | None = None,
         on_failure: OnFailure | None = None,
     ) -> list[Write]:
-        query = urlencode({**self._keys, "after": self.after, "wait": wait})
+        after = self.after
+        query = urlencode({**self._keys, "after": after, "wait": wait})
         request = encode("GET", "/api/watch?" + query)
         try:
             response = await self._cluster.send(
@@ -89,6 +90,8 @@ class Cursor:
             if error.code == "bad_request":  # The cluster has no such index.
                 raise HistoryGone(*error.args) from error
             raise
+        if self.after != after:  # Another task has fetched these writes meanwhile.
+            return []
         body = response.body
         writes = [
             Write(index, {change["key"]: change["value"] for change in changes})
@@ -120,7 +123,7 @@ class Watch:
 
 
 class AsyncWatch:
-    """A `Watch` for one task. After a cancelled wait, it goes on and misses nothing."""
+    """A `Watch` for asyncio. After a cancelled wait, it goes on and misses nothing."""
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor

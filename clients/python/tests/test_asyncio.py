@@ -120,6 +120,36 @@ class Cancellation(BehindProxy):
             self.assertEqual(write.changes, {"k": "v"})
             break
 
+    async def test_a_watch_that_was_not_awaited_goes_on_after_a_cancelled_wait(self):
+        index = await self.client.put("k", "v")
+        writes = aiter(self.client.watch(after=index))
+        with self.assertRaises(asyncio.TimeoutError):
+            await asyncio.wait_for(anext(writes), 0.05)
+        index = await self.client.put("k", "v")
+        self.assertEqual((await anext(writes)).index, index)
+
+    @mock.patch("aspen_client._listing.PAGE_PAIRS", 1)
+    async def test_a_listing_goes_on_after_a_cancelled_wait(self):
+        await self.client.commit(Batch().put("a", "1").put("b", "2"))
+        pairs = self.client.list()
+        self.assertEqual(await anext(pairs), ("a", "1"))
+        arrived, _, _ = self.hold_next("GET")
+        task = asyncio.ensure_future(anext(pairs))
+        await asyncio.to_thread(arrived.wait)
+        await self.cancel(task)
+        self.assertEqual([pair async for pair in pairs], [("b", "2")])
+
+    async def test_tasks_that_share_an_iterator_get_each_item_once(self):
+        watch = await self.client.watch()
+        indexes = [await self.client.put(key, "") for key in "ab"]
+        writes = await asyncio.gather(anext(watch), anext(watch))
+        self.assertCountEqual([write.index for write in writes], indexes)
+        self.assertIsNone(await watch.poll())
+        pairs = self.client.list()
+        both = await asyncio.gather(anext(pairs), anext(pairs))
+        self.assertCountEqual(both, [("a", ""), ("b", "")])
+        self.assertIsNone(await anext(pairs, None))
+
 
 class Queue(BehindProxy):
     @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 0)
