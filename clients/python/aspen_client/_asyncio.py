@@ -8,7 +8,7 @@ would take it out of the parent's event loop too.
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -35,38 +35,49 @@ _jobs: set[asyncio.Task[object]] = set()
 
 
 class TaskFlag(Flag):
-    """Any thread may set it, as one does that finds a lock lost."""
+    """Any thread may set it, and tasks of any event loop may wait for it."""
 
     def __init__(self) -> None:
         self._is_set = False
-        self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters: set[asyncio.Future[None]] = set()
 
     def set(self) -> None:
         self._is_set = True
-        with suppress(RuntimeError):  # The event loop is closed.
-            self._future.get_loop().call_soon_threadsafe(self._future.cancel)
+        for waiter in self._waiters.copy():
+            _call_soon(waiter.get_loop(), waiter.cancel)
 
     def is_set(self) -> bool:
         return self._is_set
 
     async def wait(self, seconds: float) -> None:
-        # Unlike `wait_for` before Python 3.12, this never swallows a cancellation.
-        timeout = None if seconds == math.inf else seconds
-        await asyncio.wait([self._future], timeout=timeout)
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.add(waiter)
+        try:
+            if not self._is_set:
+                # Unlike `wait_for` before Python 3.12, this swallows no cancellation.
+                timeout = None if seconds == math.inf else seconds
+                await asyncio.wait([waiter], timeout=timeout)
+        finally:
+            self._waiters.discard(waiter)
 
 
 class TaskJob(Job):
     def __init__(self, work: Work, name: str) -> None:
-        self._task = asyncio.get_running_loop().create_task(work(), name=name)
+        self._loop = asyncio.get_running_loop()
+        self._task = self._loop.create_task(work(), name=name)
         _jobs.add(self._task)
         self._task.add_done_callback(_jobs.discard)
 
     def was_interrupted(self) -> bool:
-        return self._task.done() or self._task.get_loop().is_closed()
+        return self._task.done() or not self._loop.is_running()
 
     def cancel(self) -> None:
-        if not self.was_interrupted():
-            self._task.cancel()
+        _call_soon(self._loop, self._task.cancel)
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    with suppress(RuntimeError):  # The event loop is closed.
+        loop.call_soon_threadsafe(callback)
 
 
 class LoopState:
@@ -92,6 +103,9 @@ class AsyncCluster(Cluster):
             for process, loop in list(self._loops):
                 if loop.is_closed():
                     self._loops.pop((process, loop), None)
+            for job in _jobs.copy():
+                if job.get_loop().is_closed():  # It would keep its socket for ever.
+                    _jobs.discard(job)
             self._loops[key] = LoopState()
             await anext(self._loops[key].closer)
         return self._loops[key]

@@ -1,8 +1,8 @@
 """A local copy of a prefix, which a thread or a task keeps up to date.
 
-A fork leaves that thread behind, and the end of an event loop cancels that task. The
-next use of the mirror then starts a successor, which reads the keys again. Where
-a thread is not safe, readers keep the copy up to date themselves.
+A fork leaves that thread behind, and that task stops with its event loop. The next use
+of the mirror then starts a successor, which reads the keys again. Where a thread
+is not safe, readers keep the copy up to date themselves.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ RETRY_PAUSE = 1
 CATCH_UP_WAIT = 5
 # Seconds after an error until a reader without a thread is kept waiting again.
 REFRESH_PAUSE = 10
+# Seconds without a response after which the keys may be out of date although no request
+# has failed, as when the event loop or the whole process has stood still.
+STALE_AFTER = 10
 
 log = logging.getLogger("aspen_client")
 
@@ -48,8 +51,14 @@ class Follower:
         self._has_warned = False
         self._successors: dict[Process, Follower] = {}
         self._catch_up = Deadline(0)
+        self._fresh = Deadline(STALE_AFTER)
         self.current = current
         self.error: AspenError | None = None
+
+    def why_stale(self) -> AspenError | None:
+        if self.error is None and self._fresh.has_passed():
+            return Unavailable(f"the mirror has had no response for {STALE_AFTER} s")
+        return self.error
 
     def start(self, *, is_behind: bool = False) -> None:
         self._is_started = True
@@ -84,10 +93,11 @@ class Follower:
         successor = self._successors.setdefault(this_process(), new)
         if successor is new:
             new.start(is_behind=True)
+            self.close()  # Its event loop may run again.
         return successor
 
     def close(self) -> None:
-        if self.is_running():
+        if self._process == this_process():
             self._closed.set()
             self._job.cancel()
             self._wake()
@@ -100,13 +110,11 @@ class Follower:
                 return
             await changed.wait(self._catch_up.left())
 
-    async def wait_changed(self, seen: Snapshot, wait: float | None) -> bool:
-        end = Deadline(math.inf if wait is None else wait)
-        while True:
-            changed = self._changed
-            if self.current is not seen or self._closed.is_set() or end.has_passed():
-                return self.current is not seen
-            await changed.wait(end.left())
+    async def wait_changed(self, seen: Snapshot, seconds: float) -> None:
+        """May return early."""
+        changed = self._changed
+        if self.current is seen and not self._closed.is_set():
+            await changed.wait(seconds)
 
     async def _follow(self, is_behind: bool) -> None:
         cursor = None if is_behind else self._cursor_at(self.current)
@@ -150,6 +158,7 @@ class Follower:
     def _publish(self, latest: Snapshot) -> None:
         if not self._closed.is_set():
             self.current = latest
+            self._fresh = Deadline(STALE_AFTER)
             self.error = None
             self._has_warned = False
             self._end_catch_up()
@@ -195,10 +204,13 @@ class BaseMirror:
         return follower
 
     async def _wait_changed(self, seen: Snapshot, wait: float | None) -> bool:
-        follower = self._running_follower()
-        if self._is_closed:
-            return follower.current is not seen
-        return await follower.wait_changed(seen, wait)
+        end = Deadline(math.inf if wait is None else wait)
+        while True:
+            follower = self._running_follower()
+            if follower.current is not seen or self._is_closed or end.has_passed():
+                return follower.current is not seen
+            # The follower's event loop may be another one, and stop meanwhile.
+            await follower.wait_changed(seen, min(end.left(), POLL_SECONDS))
 
     def _close(self) -> None:
         self._is_closed = True
@@ -223,9 +235,11 @@ class Mirror(BaseMirror, AbstractContextManager["Mirror"]):
     def error(self) -> AspenError | None:
         """Why `current` may be out of date, or None while the mirror follows.
 
-        This is set as soon as every endpoint has failed once.
+        This is set as soon as every endpoint has failed once, or after 10 seconds
+        without a response.
         """
-        return self._follower_for_reading().error
+        follower = self._follower_for_reading()
+        return follower.error if self._is_closed else follower.why_stale()
 
     def _follower_for_reading(self) -> Follower:
         follower = self._follower
@@ -268,9 +282,9 @@ class AsyncMirror(BaseMirror, AbstractAsyncContextManager["AsyncMirror"]):
     def error(self) -> AspenError | None:
         """Why `current` may be out of date, or None while the mirror follows."""
         follower = self._follower_for_reading()
-        if self._is_closed or follower.is_running():
+        if self._is_closed:
             return follower.error
-        return not_caught_up()
+        return follower.why_stale() if follower.is_running() else not_caught_up()
 
     def _follower_for_reading(self) -> Follower:
         try:
@@ -281,6 +295,7 @@ class AsyncMirror(BaseMirror, AbstractAsyncContextManager["AsyncMirror"]):
 
     async def wait_changed(self, seen: Snapshot, wait: float | None = None) -> bool:
         """Waits up to `wait` seconds, and says whether `current` is newer than `seen`."""
+        await asyncio.sleep(0)  # A caller that polls must let the mirror's task run.
         return await self._wait_changed(seen, wait)
 
     def __aiter__(self) -> AsyncIterator[Snapshot]:

@@ -76,6 +76,11 @@ class Watches(WithClient):
             self.client.put("k", "v")
             self.assertTrue(mirror.wait_changed(seen, LONG))
 
+    @mock.patch("aspen_client._mirror.STALE_AFTER", 0)
+    def test_a_mirror_that_has_long_had_no_response_says_so(self):
+        with self.client.mirror() as mirror:
+            self.assertIsInstance(mirror.error, Unavailable)
+
 
 class AsyncWatches(WithAsyncClient, Watches):
     pass
