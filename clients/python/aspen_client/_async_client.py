@@ -51,7 +51,8 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
     async def close(self) -> None:
         """Closes the idle connections. Locks and mirrors are not affected.
 
-        If cancelled tasks are still releasing locks, this waits up to 4 seconds.
+        If tasks that hold locks have been cancelled, this waits up to 4 seconds until
+        they have released them.
         """
         await self._cluster.close()
 

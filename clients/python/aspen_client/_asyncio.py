@@ -3,16 +3,22 @@
 Connections and tasks belong to one event loop in one process, and a client may outlive
 both. It leaves alone what it has inherited through a fork, because closing a connection
 would take it out of the parent's event loop too.
+
+A request takes many turns of an event loop, and a loop that ends cancels every task.
+So threads renew and release locks, with the connections of a `BlockingCluster`.
 """
 
 import asyncio
 import math
+import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from ._aiohttp import Connection
+from ._blocking import BlockingCluster, run
 from ._clock import Deadline
 from ._cluster import CLEANUP_WAIT, Cluster, Flag, Job, OnFailure, Response, Work
 from ._endpoint import Endpoint, RawResponse, Request
@@ -26,6 +32,10 @@ MAX_CONCURRENT_CALLS = 64
 MAX_IDLE_CONNECTIONS = MAX_CONCURRENT_CALLS
 # Seconds for which closing a client waits for releases: enough to pass one hung node.
 CLOSE_WAIT = 4
+# Seconds between two checks whether those releases have ended.
+CLOSE_CHECK = 0.005
+# Turns of the event loop in which a cancellation reaches a holder in nested task groups.
+CANCELLATION_TURNS = 20
 
 T = TypeVar("T")
 Idle = dict[Endpoint, list[Connection]]
@@ -72,7 +82,10 @@ class TaskJob(Job):
         return self._task.done() or not self._loop.is_running()
 
     def cancel(self) -> None:
-        _call_soon(self._loop, self._task.cancel)
+        self.at_next_turn(self._task.cancel)
+
+    def at_next_turn(self, callback: Callable[[], object]) -> None:
+        _call_soon(self._loop, callback)
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
@@ -87,14 +100,16 @@ class LoopState:
         self.calls = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self.queue_deadline = Deadline(0)
         self.idle: Idle = defaultdict(list)
-        self.cleanups: set[asyncio.Task[Any]] = set()
-        self.closer = _close_at_shutdown(self.idle)
+        self.cleanups: set[Flag] = set()
+        self.closer = _close_at_shutdown(self.idle, self.cleanups)
 
 
 class AsyncCluster(Cluster):
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings)
         self._loops: dict[tuple[Process, asyncio.AbstractEventLoop], LoopState] = {}
+        self._threads = BlockingCluster(settings)
+        self._holders: dict[object, asyncio.Task[Any] | None] = {}
 
     async def _state(self) -> LoopState:
         """Never suspends."""
@@ -112,9 +127,31 @@ class AsyncCluster(Cluster):
 
     async def close(self) -> None:
         state = await self._state()
-        if state.cleanups:
-            await asyncio.wait(state.cleanups, timeout=CLOSE_WAIT)
-        await _close_all(*state.idle.values())
+        try:
+            await self._wait_for_releases(state)
+        finally:
+            self._threads.close()
+            await _close_all(*state.idle.values())
+
+    async def _wait_for_releases(self, state: LoopState) -> None:
+        """Only the holder knows when its work has stopped, so only it may release."""
+        end = Deadline(CLOSE_WAIT)
+        for _ in range(CANCELLATION_TURNS):
+            if self._holders and not end.has_passed():
+                await asyncio.sleep(0)
+        while state.cleanups or any(map(_is_ending, self._holders.copy().values())):
+            if end.has_passed():
+                return
+            await asyncio.sleep(CLOSE_CHECK)
+
+    def for_threads(self) -> Cluster:
+        return self._threads
+
+    def note_holder(self, lease: object) -> None:
+        self._holders[lease] = asyncio.current_task()
+
+    def forget_holder(self, lease: object) -> None:
+        self._holders.pop(lease, None)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -126,23 +163,49 @@ class AsyncCluster(Cluster):
         return TaskJob(work, name)
 
     async def clean_up(self, work: Work) -> None:
-        await asyncio.wait([await self._detach(work())], timeout=CLEANUP_WAIT)
+        await self._wait_briefly(await self._detach(work))
 
-    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        """Awaits `work`. If the caller is cancelled, it goes on as a cleanup."""
-        task = await self._detach(work)
+    async def shielded(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Awaits `work` in a thread. If the caller is cancelled, it is a cleanup."""
+        results: list[T] = []
+
+        async def keep_result() -> None:
+            results.append(await work())
+
+        done = await self._detach(keep_result)
         try:
-            return await asyncio.shield(task)
+            await done.wait(math.inf)
         except asyncio.CancelledError:
-            await asyncio.wait([task], timeout=CLEANUP_WAIT)
+            await self._wait_briefly(done)
             raise
+        return results[0]
 
-    async def _detach(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    async def _detach(self, work: Work) -> Flag:
+        """Never suspends, so no cancellation can keep `work` from starting."""
         cleanups = (await self._state()).cleanups
-        task = asyncio.create_task(work, name="aspen-cleanup")
-        cleanups.add(task)
-        task.add_done_callback(cleanups.discard)
-        return task
+        done = TaskFlag()
+
+        async def clean_up() -> None:
+            try:
+                await work()
+            finally:
+                cleanups.discard(done)
+                done.set()
+
+        cleanups.add(done)
+        try:
+            self._threads.start(clean_up, "aspen-cleanup")
+        except RuntimeError:  # No thread can be started, as in an `atexit` function.
+            run(clean_up())
+        return done
+
+    async def _wait_briefly(self, done: Flag) -> None:
+        try:
+            await done.wait(CLEANUP_WAIT)
+        finally:
+            if not done.is_set():
+                # For a program that waits for all its tasks before it exits.
+                self.start(partial(done.wait, math.inf), "aspen-cleanup")
 
     async def send_in_turn(
         self, request: Request, on_failure: OnFailure | None
@@ -200,12 +263,26 @@ class AsyncCluster(Cluster):
         return response
 
 
-async def _close_at_shutdown(idle: Idle) -> AsyncIterator[None]:
+def _is_ending(holder: "asyncio.Task[Any] | None") -> bool:
+    """Whether another task of this event loop has been cancelled, and still runs."""
+    if holder is None or holder.done() or holder is asyncio.current_task():
+        return False
+    if holder.get_loop() is not asyncio.get_running_loop():
+        return False
+    # Python 3.10 does not tell.
+    return sys.version_info < (3, 11) or holder.cancelling() > 0
+
+
+async def _close_at_shutdown(idle: Idle, cleanups: set[Flag]) -> AsyncIterator[None]:
     """An event loop ends its open generators when it shuts down, or they are dropped."""
     try:
         yield
     finally:
         await _close_all(*idle.values())
+        # The process may be about to exit, and would not wait for their threads.
+        end = Deadline(CLEANUP_WAIT)
+        for done in cleanups.copy():
+            await done.wait(end.left())
 
 
 async def _close_all(*pools: list[Connection]) -> None:

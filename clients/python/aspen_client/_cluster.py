@@ -65,13 +65,17 @@ class Job:
     def was_interrupted(self) -> bool:
         return False
 
+    def at_next_turn(self, callback: Callable[[], object]) -> None:
+        """Calls back when the job's event loop is free, or at once if it has none."""
+        callback()
+
 
 class Cluster(ABC):
     def __init__(self, settings: Settings) -> None:
-        self.endpoints = [Endpoint(url, settings.tls) for url in settings.urls]
+        self.endpoints = settings.nodes.endpoints
         self.timeout = settings.timeout
         self._token = settings.token
-        self._preferred = 0
+        self._nodes = settings.nodes
 
     @abstractmethod
     async def exchange(
@@ -98,14 +102,24 @@ class Cluster(ABC):
 
     @abstractmethod
     async def clean_up(self, work: Work) -> None:
-        """Starts `work` in the background, and waits for it up to `CLEANUP_WAIT`."""
+        """Starts `work` in a thread, and waits for it up to `CLEANUP_WAIT`."""
+
+    def for_threads(self) -> "Cluster":
+        """The same nodes, for work that must not depend on an event loop."""
+        return self
+
+    def note_holder(self, lease: object) -> None:
+        """The calling task is the one that will release `lease`."""
+
+    def forget_holder(self, lease: object) -> None:
+        pass
 
     def deadline(self) -> Deadline:
         return Deadline(self.timeout)
 
     def by_preference(self) -> list[Endpoint]:
         """The endpoints, beginning with the one that has responded last."""
-        first = self._preferred
+        first = self._nodes.preferred
         return self.endpoints[first:] + self.endpoints[:first]
 
     async def call(
@@ -175,9 +189,9 @@ class Cluster(ABC):
                         failures[endpoint] = error
                     if is_in_doubt and _has_timed_out(error):
                         attempt_timeout *= 2
-                    self._preferred = (number + 1) % len(self.endpoints)
+                    self._nodes.preferred = (number + 1) % len(self.endpoints)
                 else:
-                    self._preferred = number
+                    self._nodes.preferred = number
                     return response
                 if deadline.has_passed():
                     break

@@ -47,3 +47,11 @@ class Endpoint:
         error = Unavailable(f"{self.url}: {cause!r}")
         error.may_have_happened = True
         return error
+
+
+@dataclass
+class Nodes:
+    """A client's endpoints, and the number of the one to try first."""
+
+    endpoints: list[Endpoint]
+    preferred: int = 0

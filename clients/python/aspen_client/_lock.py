@@ -3,6 +3,9 @@
 The key lives for at least its TTL from the moment when a write was first sent. The
 holder counts from that moment on its own clock, so no hung request can delay the news
 of a loss. A lock that was lost stays lost, even if a late renewal succeeds.
+
+Threads renew and release the key, also for asyncio. There, each renewal waits until the
+event loop has had one turn since the last, so a program that hangs loses its locks.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ LOST_AFTER = 0.75
 ATTEMPT_SHARE = 0.1
 # Seconds after which a waiter reads the clock again: a wait does not count a suspend.
 CLOCK_CHECK = 1
+# Seconds between two checks whether a blocked event loop has had its turn.
+TURN_CHECK = 0.02
 
 log = logging.getLogger("aspen_client")
 
@@ -50,23 +55,27 @@ class Lease:
         self.key = key
         self.fencing_token = 0
         self._cluster = cluster
+        self._threads = cluster.for_threads()
         self._ttl = ttl
         self._holder = f"{socket.gethostname()} {os.getpid()} {uuid.uuid4()}"
         self._process = this_process()
         self._mutex = threading.RLock()
         self._ended = cluster.flag()
-        self._jobs: list[Job] = []
+        self._ended_for_threads = self._threads.flag()
+        self._watcher = Job()
         self._loss: str | None = None
         self._is_released = False
         self._sent_at = now()
+        self._last_turn = self._sent_at
         self._failed_renewals = 0
 
     async def take(self) -> None:
         """Raises Conflict if someone else holds the lock."""
         deadline = self._cluster.deadline()
         claim = self._put(None)
+        self._cluster.note_holder(self)
         try:
-            self.fencing_token = await self._write(claim, deadline)
+            self.fencing_token = await self._write(self._cluster, claim, deadline)
             # After a slow response, too little is left of the TTL to begin any work.
             while self._seconds_until(LOST_AFTER / 2) <= 0:
                 self._sent_at = now()
@@ -75,9 +84,10 @@ class Lease:
                     deadline=deadline,
                     attempt_timeout=self._ttl * LOST_AFTER / 2,
                 )
-            for work in (self._keep_renewing, self._watch_key):
-                self._jobs.append(self._cluster.start(work, "aspen-lock"))
+            self._start_watcher()
+            self._threads.start(self._keep_renewing, "aspen-lock")
         except (AspenError, GeneratorExit):
+            self._cluster.forget_holder(self)
             raise
         except BaseException:  # A cancellation, or an exception from a signal handler.
             self.stop()
@@ -90,24 +100,44 @@ class Lease:
         Once a repetition has a result, its idempotency key keeps it from doing that.
         """
         try:
-            await self._write(claim, self._cluster.deadline())
+            await self._write(self._threads, claim, self._threads.deadline())
         except Conflict:
             return
         except AspenError:
             pass
         await self.delete_key()
 
+    def _start_watcher(self) -> None:
+        self._watcher = self._cluster.start(self._watch_key, "aspen-lock")
+        self._note_turn()
+
+    def _note_turn(self) -> None:
+        self._last_turn = now()
+
+    def _is_loop_stuck(self) -> bool:
+        return self._last_turn < self._sent_at
+
+    def follow_caller(self) -> None:
+        """Moves to the caller's event loop if the former one has stopped."""
+        if self._watcher.was_interrupted() and self.is_held():
+            self._watcher.cancel()
+            self._start_watcher()
+
     def is_held(self) -> bool:
         if self._is_inherited():
             return False
         with self._mutex:
             if self._seconds_until(LOST_AFTER) <= 0:
-                self._end("no renewal was acknowledged in time")
+                if self._is_loop_stuck():
+                    self._end("its event loop was blocked, or has stopped")
+                else:
+                    self._end("no renewal was acknowledged in time")
             return not self._ended.is_set()
 
     async def wait_lost(self, wait: float | None) -> bool:
         end = Deadline(math.inf if wait is None else wait)
         while self.is_held():
+            self.follow_caller()
             if end.has_passed():
                 return False
             await self._ended.wait(
@@ -118,10 +148,11 @@ class Lease:
     async def commit(self, batch: Batch) -> int:
         if not self.is_held():
             raise self._lost()
+        self.follow_caller()
         # The caller must be free to stop its work when the lock is lost.
         seconds = min(self._cluster.timeout, self._seconds_until(LOST_AFTER))
         try:
-            return await self._commit(batch, Deadline(seconds))
+            return await self._commit(self._cluster, batch, Deadline(seconds))
         except Conflict as conflict:
             if conflict.key != self.key or conflict.current == self._holder:
                 raise
@@ -138,16 +169,17 @@ class Lease:
             self._is_released = True
             if self.is_held():
                 self._end(None)
-        for job in self._jobs:
-            job.cancel()
+        self._watcher.cancel()
         return True
 
     async def delete_key(self) -> bool:
+        """Blocks, also for asyncio."""
         seconds = min(
             self._cluster.timeout, max(self._seconds_until(1), ATTEMPT_TIMEOUT)
         )
         try:
-            await self._commit(Batch().delete(self.key), Deadline(seconds))
+            batch = Batch().delete(self.key)
+            await self._commit(self._threads, batch, Deadline(seconds))
         except Conflict:
             # Later than that, the key may have expired after the work had ended.
             if self._seconds_until(1) > 0:
@@ -173,6 +205,8 @@ class Lease:
             if not self._ended.is_set():
                 self._loss = loss
                 self._ended.set()
+                self._ended_for_threads.set()
+                self._cluster.forget_holder(self)
 
     def _end_as_taken(self) -> None:
         self._end("its key has expired, or was deleted or overwritten")
@@ -187,19 +221,19 @@ class Lease:
         body = {"value": self._holder, "ttl": self._ttl, "expect": expect}
         return encode("PUT", key_path(self.key), body)
 
-    async def _write(self, put: Request, deadline: Deadline) -> int:
+    async def _write(self, cluster: Cluster, put: Request, deadline: Deadline) -> int:
         attempt_timeout = min(ATTEMPT_TIMEOUT, ATTEMPT_SHARE * self._ttl)
-        response = await self._cluster.send(
+        response = await cluster.send(
             put, deadline=deadline, attempt_timeout=attempt_timeout
         )
         return int(response.body["index"])
 
-    async def _commit(self, batch: Batch, deadline: Deadline) -> int:
+    async def _commit(self, cluster: Cluster, batch: Batch, deadline: Deadline) -> int:
         body = batch._body()
         # A conflict names the first condition that fails.
         body["expect"] = [{"key": self.key, "value": self._holder}, *body["expect"]]
         request = encode("POST", "/api/kv", body)
-        response = await self._cluster.send(request, deadline=deadline)
+        response = await cluster.send(request, deadline=deadline)
         return int(response.body["index"])
 
     async def _keep_renewing(self) -> None:
@@ -209,35 +243,31 @@ class Lease:
         """
         endpoints = cycle(self._cluster.by_preference())
         endpoint = next(endpoints)
-        renewals: dict[Flag, Job] = {}
-        try:
-            while self.is_held():
-                if (until_due := self._seconds_until(RENEW_AFTER)) > 0:
-                    await self._ended.wait(min(until_due, CLOCK_CHECK))
-                    continue
-                renewals = {
-                    done: job for done, job in renewals.items() if not done.is_set()
-                }
+        ended = self._ended_for_threads
+        while self.is_held():
+            if (until_due := self._seconds_until(RENEW_AFTER)) > 0:
+                await ended.wait(min(until_due, CLOCK_CHECK))
+            elif self._is_loop_stuck():
+                await ended.wait(TURN_CHECK)
+            else:
                 last_sent_at = self._sent_at
-                done = self._cluster.flag()
+                done = self._threads.flag()
                 renew = partial(self._renew, endpoint, done)
-                renewals[done] = self._cluster.start(renew, "aspen-renewal")
+                self._threads.start(renew, "aspen-renewal")
                 await done.wait(ATTEMPT_SHARE * self._ttl)
                 if self._sent_at == last_sent_at:
                     endpoint = next(endpoints)
                     if done.is_set():
-                        await self._ended.wait(PAUSE)
-        finally:
-            for job in renewals.values():
-                job.cancel()
+                        await ended.wait(PAUSE)
 
     async def _renew(self, endpoint: Endpoint, done: Flag) -> None:
         """A renewal that comes twice, or after the release, does no harm."""
         sent_at = now()
+        self._watcher.at_next_turn(self._note_turn)
         seconds = LOST_AFTER * self._ttl
         put = self._put(self._holder)
         try:
-            await self._cluster.send_to(endpoint, put, Deadline(seconds), seconds, 0)
+            await self._threads.send_to(endpoint, put, Deadline(seconds), seconds, 0)
         except Conflict:
             self._end_as_taken()
         except AspenError as error:
@@ -291,7 +321,8 @@ class Lock(BaseLock, AbstractContextManager["Lock"]):
     """A held lock, which renews itself until it is released or lost.
 
     Leaving its `with` block releases the lock, and raises `LockLost` if the lock was
-    lost within the block. A forked child neither holds the lock nor releases it.
+    lost within the block. Dropping the object does not release it. A forked child
+    neither holds the lock nor releases it.
 
     fencing_token: larger than that of every earlier holder.
     """
@@ -318,7 +349,7 @@ class Lock(BaseLock, AbstractContextManager["Lock"]):
 
 
 class AsyncLock(BaseLock, AbstractAsyncContextManager["AsyncLock"]):
-    """A `Lock` for asyncio. A task renews it, so a blocked event loop can lose it.
+    """A `Lock` for asyncio. A loop that is blocked for half of the TTL can lose it.
 
     A task that is cancelled within the `async with` block releases the lock. It waits
     for that up to a second, and then leaves the release to go on in the background.
@@ -330,6 +361,7 @@ class AsyncLock(BaseLock, AbstractAsyncContextManager["AsyncLock"]):
 
     async def wait_lost(self, wait: float | None = None) -> bool:
         """Waits up to `wait` seconds, and says whether the lock is lost or released."""
+        await asyncio.sleep(0)  # A caller that polls must give the event loop its turn.
         return await self._lease.wait_lost(wait)
 
     async def commit(self, batch: Batch) -> int:
@@ -340,7 +372,14 @@ class AsyncLock(BaseLock, AbstractAsyncContextManager["AsyncLock"]):
         """Like `Lock.release`. The release goes on if this call is cancelled."""
         if not self._lease.stop():
             return False
-        return await self._cluster.shielded(self._lease.delete_key())
+        return await self._cluster.shielded(self._lease.delete_key)
+
+    async def __aenter__(self) -> AsyncLock:  # noqa: PYI034
+        # Another task may have acquired it, as one of `asyncio.wait_for` does.
+        if self.is_held():
+            self._cluster.note_holder(self._lease)
+            self._lease.follow_caller()
+        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, *details: object

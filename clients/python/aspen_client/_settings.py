@@ -12,14 +12,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
+from ._endpoint import Endpoint, Nodes
+
 DEFAULT_PORT = 8080
 VISIBLE_ASCII = re.compile("[!-~]+")
 
 
 @dataclass(frozen=True)
 class Settings:
-    urls: list[SplitResult]
-    tls: ssl.SSLContext | None
+    nodes: Nodes
     token: "Token | None"
     timeout: float
 
@@ -51,7 +52,7 @@ def read_settings(
             tls = ssl.create_default_context(cafile=cacert)
         except OSError as error:
             raise OSError(f"cannot read the CA in {cacert}: {error}") from error
-    return Settings(urls, tls, bearer, timeout)
+    return Settings(Nodes([Endpoint(url, tls) for url in urls]), bearer, timeout)
 
 
 def parse_endpoints(

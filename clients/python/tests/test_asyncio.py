@@ -151,6 +151,91 @@ class Cancellation(BehindProxy):
         self.assertIsNone(await anext(pairs, None))
 
 
+@mock.patch("aspen_client._asyncio.CLOSE_WAIT", LONG)
+class Shutdown(BehindProxy):
+    """Each test reads the key without giving the event loop another turn."""
+
+    async def start(self, holder):
+        self.held = asyncio.Event()
+        task = asyncio.create_task(holder)
+        await self.held.wait()
+        return task
+
+    async def work(self):
+        self.held.set()
+        await asyncio.sleep(LONG)
+
+    async def hold(self):
+        async with self.client.lock("l", ttl=TTL):
+            await self.work()
+
+    async def assert_released_by_close(self, task):
+        task.cancel()
+        await self.client.close()
+        self.assertIsNone(self.node.client.get("l"))
+
+    async def test_close_waits_for_a_holder_that_was_just_cancelled(self):
+        await self.assert_released_by_close(await self.start(self.hold()))
+
+    async def test_close_waits_for_a_holder_that_is_cancelled_through_its_parents(self):
+        async def parent(child):
+            if not hasattr(asyncio, "TaskGroup"):  # Python 3.10
+                return await asyncio.gather(child)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(child)
+
+        holder = parent(asyncio.wait_for(parent(self.hold()), LONG))
+        await self.assert_released_by_close(await self.start(holder))
+
+    async def test_close_lets_a_cancelled_holder_finish_its_work_under_the_lock(self):
+        async def hold():
+            lock = await asyncio.wait_for(self.client.lock("l", ttl=TTL), LONG)
+            async with lock:
+                try:
+                    await self.work()
+                finally:
+                    await asyncio.sleep(0.05)
+                    await lock.commit(Batch().put("k", "last words"))
+
+        await self.assert_released_by_close(await self.start(hold()))
+        self.assertEqual(self.node.client.get("k"), "last words")
+
+    async def test_close_waits_for_an_acquisition_that_was_just_cancelled(self):
+        def apply_and_hang(request, forward):
+            self.proxy.rule = lambda request, forward: forward()
+            forward()
+            applied.set()
+            ended.wait()
+
+        applied, ended = threading.Event(), threading.Event()
+        self.addCleanup(ended.set)
+        self.proxy.rule = apply_and_hang
+        task = asyncio.create_task(self.client.lock("l", ttl=TTL))
+        await asyncio.to_thread(applied.wait)
+        await self.assert_released_by_close(task)
+
+    async def test_close_leaves_the_lock_to_a_holder_that_still_works(self):
+        task = await self.start(self.hold())
+        with mock.patch("aspen_client._asyncio.CLOSE_WAIT", 0.05):
+            await self.client.close()
+        self.assertIsNotNone(self.node.client.get("l"))
+        await self.assert_released_by_close(task)
+
+    @mock.patch("aspen_client._asyncio.CLEANUP_WAIT", 0.05)
+    async def test_a_hung_release_holds_up_neither_its_task_nor_close(self):
+        task = await self.start(self.hold())
+        ended = threading.Event()
+        self.addCleanup(ended.set)
+        self.proxy.rule = lambda request, forward: ended.wait() and forward()
+        task.cancel()
+        await asyncio.wait([task])
+        with mock.patch("aspen_client._asyncio.CLOSE_WAIT", 0.05):
+            await self.client.close()
+        self.assertIsNotNone(self.node.client.get("l"))
+        ended.set()
+        await self.assert_released_by_close(task)
+
+
 class Queue(BehindProxy):
     @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 0)
     async def test_locks_watches_and_mirrors_do_not_wait_in_the_queue(self):

@@ -35,6 +35,36 @@ class WithClock(WithClient):
         until(lambda: lock._lease._seconds_until(0.1) > 0)
 
 
+class BlockedLoop(WithClock, IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        asyncio.get_running_loop().slow_callback_duration = LONG
+        self.addAsyncCleanup(self.client.close)
+
+    async def test_one_turn_in_each_half_of_the_ttl_keeps_a_lock(self):
+        async with self.client.lock("l", ttl=TTL) as lock:
+            for _ in range(4):
+                self.block_until_renewed(lock)
+                self.assertFalse(await lock.wait_lost(0))
+
+    async def test_a_loop_that_hangs_loses_its_lock_and_is_told_why(self):
+        with self.assertRaisesRegex(LockLost, "event loop was blocked"):
+            async with self.client.lock("l", ttl=TTL) as lock:
+                self.block_until_renewed(lock)
+                renewals = self.node.client.watch_key("l")
+                self.skipped += 0.4 * TTL
+                self.assertIsNone(renewals.poll(0.1))
+                self.skipped += 0.4 * TTL
+                self.assertFalse(lock.is_held())
+
+    async def test_a_mirror_follows_while_it_is_polled(self):
+        async with self.client.mirror() as mirror:
+            seen = mirror.current
+            self.node.client.put("k", "v")
+            end = time.monotonic() + LONG
+            while not await mirror.wait_changed(seen, 0):
+                self.assertLess(time.monotonic(), end, "the mirror does not follow")
+
+
 class SeveralLoops(WithClock):
     def new_loop(self):
         """It stops after each `run_until_complete`, and stays open."""
@@ -94,6 +124,46 @@ class SeveralLoops(WithClock):
         thread.start()
         until(first.is_running)
         asyncio.run(follow())
+
+    def test_a_task_hears_of_the_loss_of_a_lock_in_another_threads_loop(self):
+        async def wait():
+            waiter = asyncio.create_task(lock.wait_lost())
+            await asyncio.sleep(0.01)
+            await self.client.delete("l")
+            done, _ = await asyncio.wait([waiter], timeout=LONG)
+            self.assertTrue(done)
+
+        lock = in_loop(self.client.lock, "l", ttl=TTL)._twin
+        self.addCleanup(in_loop, self.client.close)
+        with mock.patch("aspen_client._lock.CLOCK_CHECK", TTL):
+            asyncio.run(wait(), debug=True)  # Refuses calls from the wrong thread.
+
+    def test_a_lock_moves_from_a_loop_that_has_stopped(self):
+        async def lead():
+            for _ in range(3):
+                self.assertFalse(await lock.wait_lost(0))
+                self.block_until_renewed(lock)
+            await lock.commit(Batch().put("k", "v"))
+            self.assertTrue(await lock.release())
+
+        lock = self.new_loop().run_until_complete(self.client.lock("l", ttl=TTL))
+        asyncio.run(lead())
+
+    @mock.patch("aspen_client._asyncio.CLEANUP_WAIT", LONG)
+    def test_the_end_of_the_loop_does_not_cancel_a_release(self):
+        async def hold(held):
+            async with self.client.lock("l", ttl=TTL):
+                held.set()
+                await asyncio.sleep(LONG)
+
+        async def main():
+            held = asyncio.Event()
+            task = asyncio.create_task(hold(held))
+            await held.wait()
+            task.cancel()
+
+        asyncio.run(main())
+        self.assertIsNone(self.node.client.get("l"))
 
     @mock.patch("aspen_client._mirror.CATCH_UP_WAIT", LONG)
     def test_a_client_and_its_mirror_outlive_their_event_loop(self):

@@ -1,5 +1,6 @@
 """Locks. Their TTLs are long, and a test that needs time to pass moves the clock."""
 
+import gc
 import json
 import threading
 import time
@@ -91,6 +92,17 @@ class Locks(WithClient):
         while lock._lease._seconds_until(0.1) < 0:
             self.assertLess(time.monotonic(), end, "the lock is not renewed")
             time.sleep(0.01)
+
+    @mock.patch("aspen_client._lock.CLOCK_CHECK", 0.01)
+    def test_a_lock_is_renewed_after_it_was_dropped_and_its_client_closed(self):
+        watch = self.node.own_client.watch_key("l")
+        self.client.lock("l", ttl=TTL)
+        holder = next(watch).changes
+        self.client.close()
+        gc.collect()
+        self.skipped = 0.3 * TTL
+        self.assertEqual(watch.poll(LONG).changes, holder)
+        self.client.delete("l")
 
     @mock.patch("aspen_client._lock.ATTEMPT_SHARE", 0.1 / TTL)
     def test_a_slow_renewal_counts_although_another_has_been_sent(self):
