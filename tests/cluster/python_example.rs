@@ -1,8 +1,9 @@
 //! The Python library's own tests, the example application, `examples/python/app.py`, and the manual's
 //! FastAPI service.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 
 use common::client::{Client, eventually, put, value, wait_for};
 use common::cluster::Cluster;
@@ -55,10 +56,10 @@ impl App {
         token.parse().unwrap()
     }
 
-    fn terminate(&mut self) {
+    fn stop(&mut self) -> ExitStatus {
         let id = Pid::from_raw(self.process.id().cast_signed());
         kill(id, Signal::SIGTERM).unwrap();
-        assert!(self.process.wait().unwrap().success());
+        self.process.wait().unwrap()
     }
 }
 
@@ -104,20 +105,15 @@ fn the_example_reloads_renews_and_releases_after_the_leader_of_the_cluster_dies(
     assert!(!first.printed().contains("stepped down"));
     assert!(!second.printed().contains("leading"));
 
-    first.terminate();
+    assert!(first.stop().success());
     assert!(first.printed().ends_with("stepped down\nreleased\n"));
     assert!(second.fencing_token() > token);
-    second.terminate();
+    assert!(second.stop().success());
     assert_eq!(value(survivor, "leaders/myapp"), None);
 }
 
-#[test(slow)]
-fn the_fastapi_service_of_the_manual_follows_its_configuration() {
-    if !python::is_provided() {
-        return;
-    }
-    let cluster = Cluster::all(&["sqlite"]);
-    let dir = scratch();
+/// Starts the manual's FastAPI service in `dir`.
+fn start_service(cluster: &Cluster, dir: &Path) -> (App, SocketAddr) {
     let page = include_str!("../../docs/develop/libraries.md");
     let source = common::manual::block(page, "FastAPI(");
     std::fs::write(dir.join("service.py"), source).unwrap();
@@ -128,11 +124,21 @@ fn the_fastapi_service_of_the_manual_follows_its_configuration() {
         .arg(format!("--host={}", address.ip()))
         .arg(format!("--port={}", address.port()))
         .env("ASPENCTL_ENDPOINTS", cluster.address(1).to_string())
-        .current_dir(&*dir)
+        .current_dir(dir)
         .stdout(std::fs::File::create(&output).unwrap())
         .spawn()
         .unwrap();
-    let _service = App { process, output };
+    (App { process, output }, address)
+}
+
+#[test(slow)]
+fn the_fastapi_service_of_the_manual_follows_its_configuration() {
+    if !python::is_provided() {
+        return;
+    }
+    let cluster = Cluster::all(&["sqlite"]);
+    let dir = scratch();
+    let (_service, address) = start_service(&cluster, &dir);
     for color in ["blue", "green"] {
         put(cluster.address(1), "config/myapp/color", color);
         eventually(color, || {
@@ -140,6 +146,30 @@ fn the_fastapi_service_of_the_manual_follows_its_configuration() {
             response.is_ok_and(|response| response.json()["color"] == color)
         });
     }
+}
+
+#[test(slow)]
+fn the_fastapi_service_of_the_manual_releases_its_leadership_before_it_exits() {
+    if !python::is_provided() {
+        return;
+    }
+    let cluster = Cluster::all(&["sqlite"]);
+    let node = cluster.address(1);
+    let leads = |app: &App| {
+        let id = format!(" {} ", app.process.id());
+        value(node, "leaders/myapp").is_some_and(|holder| holder.contains(&id))
+    };
+    let dirs = [scratch(), scratch()];
+    let (mut first, _) = start_service(&cluster, &dirs[0]);
+    eventually("a leader", || leads(&first));
+    let (mut second, _) = start_service(&cluster, &dirs[1]);
+    eventually("its work", || value(node, "myapp/last-run").is_some());
+
+    first.stop();
+    assert!(!leads(&first));
+    eventually("its successor", || leads(&second));
+    second.stop();
+    assert_eq!(value(node, "leaders/myapp"), None);
 }
 
 fn run_tests_of_library(node: &Path) {
