@@ -5,6 +5,7 @@
 //! ever. It checks that:
 //!
 //! - within [`PROMISE`], some node is ready and takes writes, and the cluster goes on like that;
+//! - a working node that takes writes is ready;
 //! - no node is ready that has acknowledged no write for as long;
 //! - no TTL runs while nothing commits.
 //!
@@ -32,7 +33,7 @@ use crate::faults::{FAULTS, off};
 use crate::machine::{Command, ELECTION, LOG_KEEP, address};
 use crate::probes::{Probe, TTL_SECONDS};
 use crate::run::{Run, World, simulate};
-use crate::slow_disks::any_sync_time;
+use crate::slow_disks::{SLOWEST_SYNC_MS, any_sync_time};
 
 const PROMISE: Duration = Duration::from_secs(45);
 /// For so many seconds in a row, a cluster must serve.
@@ -63,6 +64,38 @@ struct Scenario {
     lagging: Option<u64>,
     /// A member of the quorum whose disk hangs at first, for longer than the promise.
     late: Option<u64>,
+}
+
+impl Scenario {
+    /// The slowest sync of node `id`; `None` if the promise does not count on that node.
+    fn sync_time(&self, id: u64) -> Option<Duration> {
+        let mut slowest = Duration::ZERO;
+        for (_, fault) in self.faults.iter().filter(|(node, _)| *node == id) {
+            match fault {
+                Lasting::Syncs(time) if time.start <= SLOWEST_SYNC_MS => {
+                    slowest = Duration::from_millis(time.end);
+                }
+                _ => return None,
+            }
+        }
+        Some(slowest)
+    }
+
+    /// Whether these simultaneous probes show a cluster that serves. A ready node has taken a write, not
+    /// much more slowly than the working nodes could, and each of those is ready if it takes writes.
+    fn is_served(&self, probes: &[Probe]) -> bool {
+        let sync_times = probes.iter().filter_map(|probe| self.sync_time(probe.node));
+        let limit = 4 * sync_times.max().unwrap_or_default() + 2 * ELECTION;
+        let is_prompt = |probe: &Probe| {
+            probe
+                .acknowledged
+                .is_some_and(|at| at - probe.began < limit)
+        };
+        let is_hidden = |probe: &Probe| {
+            probe.acknowledged.is_some() && !probe.ready && self.sync_time(probe.node).is_some()
+        };
+        probes.iter().any(|probe| probe.ready && is_prompt(probe)) && !probes.iter().any(is_hidden)
+    }
 }
 
 fn inject(world: &mut World, id: u64, fault: &Lasting) {
@@ -109,7 +142,7 @@ fn random_scenario(world: &mut World) -> Scenario {
     }
     let rng = &mut world.rng;
     for &id in faulty {
-        let very_slow = rng.random_range(3_000..20_000);
+        let very_slow = rng.random_range(SLOWEST_SYNC_MS + 1..20_000);
         let fault = match rng.random_range(0..8) {
             0 => Some(Lasting::Down),
             1 => Some(Lasting::Paused),
@@ -172,10 +205,13 @@ impl Observer {
     }
 
     /// The first time from `since` on at which the cluster began to serve steadily.
-    fn serves_from(&self, since: Duration) -> Option<Duration> {
+    fn serves_from(&self, since: Duration, scenario: &Scenario) -> Option<Duration> {
         let mut seconds = BTreeMap::<Duration, bool>::new();
-        for probe in self.probes().iter().filter(|probe| probe.began >= since) {
-            *seconds.entry(probe.began).or_default() |= probe.ready && probe.acknowledged.is_some();
+        let probes = self.probes();
+        for second in probes.chunk_by(|one, next| one.began == next.began) {
+            if second[0].began >= since {
+                seconds.insert(second[0].began, scenario.is_served(second));
+            }
         }
         let seconds = Vec::from_iter(seconds);
         let mut windows = seconds.windows(STEADY_SECONDS);
@@ -269,10 +305,12 @@ fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
     let repaired = world.sim.elapsed();
     // The last write of a steady time may take 10 s.
     let end = repaired + PROMISE + Duration::from_secs(STEADY_SECONDS as u64 + 10);
-    while observer.serves_from(repaired).is_none() && world.sim.elapsed() < end {
+    while observer.serves_from(repaired, scenario).is_none() && world.sim.elapsed() < end {
         observer.observe(world, ELECTION);
     }
-    let outage = observer.serves_from(repaired).map(|at| at - repaired);
+    let outage = observer
+        .serves_from(repaired, scenario)
+        .map(|at| at - repaired);
     let Some(outage) = outage.filter(|outage| *outage <= PROMISE) else {
         panic!("the quorum does not serve\n{}", observer.chart());
     };

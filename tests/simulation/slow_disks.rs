@@ -12,7 +12,7 @@ use crate::faults::off;
 use crate::machine::{Command, ELECTION, address};
 use crate::run::{Run, World, simulate};
 
-const SLOWEST_SYNC_MS: u64 = 3_000;
+pub(crate) const SLOWEST_SYNC_MS: u64 = 3_000;
 const ELECTION_LIMIT: Duration = Duration::from_secs(30);
 
 /// Calls `body` with the leader and the followers of a cluster. One client is enough to keep slow disks
