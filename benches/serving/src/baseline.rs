@@ -1,5 +1,7 @@
-//! This node beside another build of it, such as the previous release: serving, and a start after a kill.
+//! This node beside another build of it, such as the previous release: serving on one node and on
+//! three, and a start after a kill.
 
+use crate::cluster::{Cluster, compare_rates};
 use crate::common::Result;
 use crate::data::Shape;
 use crate::load::fill;
@@ -18,6 +20,9 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     };
     compare::run(&bench).await?;
     compare_start_after_kill(&bench).await?;
+    println!("\n## Three nodes\n");
+    pairs::print_head(PEERS.map(Peer::name));
+    compare_rates(&bench, Cluster::of_both_peers(&bench)?).await?;
     Ok(std::fs::remove_dir_all(&bench.dir)?)
 }
 
