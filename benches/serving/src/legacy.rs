@@ -15,16 +15,24 @@ pub(crate) fn generate(bench: &Bench, kind: &str, keys: u64, flags: &str) -> Res
         return Ok(bench.dir.join(name));
     }
     let dir = bench.empty_dir(&name)?;
-    let words = format!(
-        "run --quiet --manifest-path tests/fixtures/generator/Cargo.toml --target-dir \
-         target/generator -- bench --rows {keys} --key-prefix key- --key-bytes 11 {flags} --out"
-    );
-    let mut generator = Command::new(env!("CARGO"));
-    generator.current_dir(root()).stdout(Stdio::null());
+    let words = format!("bench --rows {keys} --key-prefix key- --key-bytes 11 {flags} --out");
+    let mut generator = generator(bench);
+    generator.stdout(Stdio::null());
     match generator.args(words.split(' ')).arg(&dir).status()? {
         status if status.success() => Ok(dir),
         status => Err(format!("the generator failed: {status}").into()),
     }
+}
+
+fn generator(bench: &Bench) -> Command {
+    if let Some(program) = &bench.programs.generator {
+        return Command::new(program);
+    }
+    let words = "run --quiet --release --manifest-path tests/fixtures/generator/Cargo.toml \
+                 --target-dir target/generator --";
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.current_dir(root()).args(words.split(' '));
+    cargo
 }
 
 /// Makes the server's directory `name`. Hard links are enough, because a migration never writes to

@@ -4,6 +4,7 @@
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
 //!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import | watch | raw     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
+//!     --scenario large             as root: every long operation on a file of more than 4 GiB, checked
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
@@ -11,9 +12,11 @@
 //!     --scenario migration --baseline FILE    as root: the start-up migration, beside that build
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
+//!     --caches C,C      of the scenario migration; default warm,cold,small
 //!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
 //!     --keys N --value-bytes M
-//!     --node FILE       a node that is built; else a release build is made
+//!     --node FILE       a node that is built, with the other programs beside it; else a release build is made
+//!     --generator FILE  the same for tests/fixtures/generator, which makes the legacy sources
 //!     --dir DIR         where the servers' data lies, default target/bench-data
 //!     --driver-threads N
 //! ```
@@ -37,6 +40,7 @@ mod disturb;
 mod encryption;
 mod import;
 mod join;
+mod large;
 mod legacy;
 mod little_memory;
 mod live;
@@ -74,6 +78,7 @@ enum Scenario {
     Trace,
     Import,
     LittleMemory,
+    Large,
     Live,
     Stalls,
     Watch,
@@ -95,6 +100,9 @@ struct Arguments {
     /// Rounds of the comparison.
     #[arg(long)]
     rounds: Option<usize>,
+    /// The starts that the scenario `migration` measures.
+    #[arg(long, value_delimiter = ',', default_value = "warm,cold,small")]
+    caches: Vec<migration::Cache>,
     /// What is compared.
     #[arg(long, value_delimiter = ',', default_value = "sqlite,etcd")]
     peers: Vec<Peer>,
@@ -102,12 +110,15 @@ struct Arguments {
     keys: Option<u64>,
     #[arg(long)]
     value_bytes: Option<usize>,
-    /// A node that is built; else a release build is made.
+    /// A node that is built, with the other programs beside it; else a release build is made.
     #[arg(long)]
     node: Option<PathBuf>,
     /// Another build of the node, for the peer of that name and the scenarios that compare with it.
     #[arg(long)]
     baseline: Option<PathBuf>,
+    /// A build of `tests/fixtures/generator`; else one is made.
+    #[arg(long)]
+    generator: Option<PathBuf>,
     /// Where the servers' data lies.
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -200,6 +211,10 @@ fn run() -> Result<()> {
     std::fs::create_dir_all(&dir)?;
     let dir = dir.canonicalize()?;
     setting::file_system(&dir)?;
+    if scenarios.contains(&Scenario::Large) {
+        let shape = large::shape(arguments.keys, arguments.value_bytes, arguments.quick);
+        large::require_resources(&dir, shape)?;
+    }
 
     let (mut peers, etcd) = (arguments.peers, find("etcd"));
     if etcd.is_none() && peers.contains(&Peer::Etcd) {
@@ -211,11 +226,13 @@ fn run() -> Result<()> {
         None => build()?,
     };
     let baseline = arguments.baseline.map(std::fs::canonicalize).transpose()?;
+    let generator = arguments.generator.map(std::fs::canonicalize).transpose()?;
     let bench = Bench {
         programs: Programs {
             node,
             baseline,
             etcd,
+            generator,
         },
         peers,
         dir,
@@ -238,13 +255,14 @@ fn run() -> Result<()> {
             Scenario::Encryption => runtime.block_on(encryption::run(&bench))?,
             Scenario::Start => runtime.block_on(start::run(&bench))?,
             Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
+            Scenario::Large => runtime.block_on(large::run(&bench))?,
             Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
             Scenario::Raw => runtime.block_on(raw::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
             Scenario::Baseline => runtime.block_on(baseline::run(&bench))?,
-            Scenario::Migration => runtime.block_on(migration::run(&bench))?,
+            Scenario::Migration => runtime.block_on(migration::run(&bench, &arguments.caches))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }
@@ -269,14 +287,13 @@ fn builder(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Builds the node as it is released, so that no older one is measured.
+/// Builds the programs as they are released, so that no older ones are measured.
 fn build() -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
     let target = target.unwrap_or_else(|| root().join("target"));
     let status = builder(cargo)
-        .args(["build", "--release", "--locked", "--bin", "aspen-node"])
-        .args(["--bin", "aspenctl"])
+        .args(["build", "--release", "--locked", "--bins"])
         .arg("--target-dir")
         .arg(&target)
         .current_dir(root())

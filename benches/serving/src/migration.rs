@@ -20,8 +20,9 @@ const CONNECTIONS: u64 = 64;
 /// A pair of loads takes four seconds, so those of gets and puts together take about a minute.
 const LOAD_PAIRS: usize = 7;
 
-#[derive(Clone, Copy)]
-enum Cache {
+/// The state of the page cache when a node starts.
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum Cache {
     Warm,
     Cold,
     /// Cold, and with a limit on the memory of the node and its files.
@@ -29,7 +30,7 @@ enum Cache {
 }
 
 /// Measures and prints a table for each source.
-pub(crate) async fn run(bench: &Bench) -> Result<()> {
+pub(crate) async fn run(bench: &Bench, caches: &[Cache]) -> Result<()> {
     let shapes = match bench.keys {
         Some(keys) => vec![(keys, bench.value_bytes.unwrap_or(1_010))],
         None if bench.quick => vec![(20_000, 1_010)],
@@ -46,19 +47,20 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             table::thousands(keys)
         );
         pairs::print_head(PEERS.map(Peer::name));
-        for (cache, what) in [
-            (Cache::Warm, "source in the page cache"),
-            (Cache::Cold, "cold page cache"),
-            (Cache::Small, "cold, in 512 MiB"),
-        ] {
-            compare_starts(bench, &source, cache, what).await?;
+        for cache in caches {
+            compare_starts(bench, &source, *cache).await?;
         }
         compare_results(bench, &source, shape).await?;
     }
     Ok(())
 }
 
-async fn compare_starts(bench: &Bench, source: &Path, cache: Cache, what: &str) -> Result<()> {
+async fn compare_starts(bench: &Bench, source: &Path, cache: Cache) -> Result<()> {
+    let what = match cache {
+        Cache::Warm => "source in the page cache",
+        Cache::Cold => "cold page cache",
+        Cache::Small => "cold, in 512 MiB",
+    };
     let bench = &Bench {
         rounds: Some(bench.rounds()),
         ..bench.clone()

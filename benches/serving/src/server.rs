@@ -59,10 +59,12 @@ impl Peer {
         let Ports { client, peer, .. } = place.own()?;
         let text = format!(
             "[node]\nid = {}\ndata_dir = \"{}\"\n\n[http]\nlisten = \"127.0.0.1:{client}\"\n\n\
-             [cluster]\nstorage_backend = \"{backend}\"\npeer_listen = \"127.0.0.1:{peer}\"\n{}\n\
+             [cluster]\nstorage_backend = \"{backend}\"\npeer_listen = \"127.0.0.1:{peer}\"\n\
+             join = {}\n{}\n\
              [cluster.initial_members]\n{}",
             place.id,
             data.display(),
+            place.joins,
             match place.encrypted {
                 true => "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n",
                 false => "",
@@ -127,6 +129,8 @@ pub(crate) struct Place {
     members: BTreeMap<u64, Ports>,
     /// Whether the traffic between the nodes is encrypted.
     pub(crate) encrypted: bool,
+    /// Whether the node waits to be added to a cluster, instead of forming one.
+    joins: bool,
 }
 
 impl Place {
@@ -158,11 +162,28 @@ impl Place {
         Ok(Self::all(&members))
     }
 
+    /// The place of node `id`, which waits to be added to a cluster.
+    pub(crate) fn joining(id: u64) -> Result<Self> {
+        let alone = Self::of(1)?.swap_remove(0);
+        Ok(Self {
+            id,
+            members: BTreeMap::from([(id, alone.own()?)]),
+            joins: true,
+            ..alone
+        })
+    }
+
+    /// Where the other nodes reach this one.
+    pub(crate) fn peer_address(&self) -> Result<String> {
+        Ok(format!("127.0.0.1:{}", self.own()?.advertised))
+    }
+
     fn all(members: &BTreeMap<u64, Ports>) -> Vec<Self> {
         let place = |id| Self {
             id,
             members: members.clone(),
             encrypted: false,
+            joins: false,
         };
         members.keys().copied().map(place).collect()
     }
@@ -179,6 +200,8 @@ pub(crate) struct Programs {
     pub(crate) node: PathBuf,
     pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: Option<PathBuf>,
+    /// The fixtures' generator, if it is not to be built.
+    pub(crate) generator: Option<PathBuf>,
 }
 
 /// Memory of a process in MiB.
@@ -291,6 +314,23 @@ impl Server {
             comm.is_ok_and(|comm| comm.trim_end() == name)
         });
         Ok(found.ok_or(format!("no thread {name}"))?.file_name())
+    }
+
+    /// Waits for `work`, but fails as soon as the server ends, as it does when it runs out of memory.
+    pub(crate) async fn while_running<T, E: std::fmt::Display>(
+        &self,
+        work: impl Future<Output = std::result::Result<T, E>>,
+    ) -> Result<T> {
+        // A process that has ended is listed until it is reaped, but without its memory.
+        let ended = async {
+            while self.memory().is_ok() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            done = work => Ok(done.map_err(|error| self.with_output(error))?),
+            () = ended => Err(self.with_output("has ended").into()),
+        }
     }
 
     /// Stops the server with SIGTERM.

@@ -30,6 +30,10 @@ pub(crate) fn mib(mib: f64) -> String {
     format!("{} MiB", rate(mib))
 }
 
+pub(crate) fn gb(bytes: u64) -> String {
+    format!("{:.1} GB", bytes as f64 / 1e9)
+}
+
 pub(crate) fn fraction(of_one: f64) -> String {
     format!("{of_one:.2}")
 }
