@@ -29,7 +29,7 @@ use crate::storage::Range;
 const PREFIX: &str = "/api/kv/";
 /// The same for a raw value.
 pub(crate) const RAW_PREFIX: &str = "/api/raw/";
-/// OpenTofu appends this parameter to the address of a raw value. It is ignored.
+/// OpenTofu appends this parameter to the address of a raw value. Only a PUT uses it.
 const LOCK_ID: &str = "ID";
 
 /// Whether an `Accept` header names `media_type`, which must be in lower case.
@@ -233,12 +233,16 @@ pub(crate) fn raw_get(query: Option<&str>) -> Result<(Consistency, HeaderValue),
 
 /// What the query of a raw PUT asks for.
 pub(crate) enum RawPut {
-    Value { ttl: Option<u32>, absent: bool },
+    Value {
+        ttl: Option<u32>,
+        absent: bool,
+        lock_id: Option<String>,
+    },
     Lock,
 }
 
 pub(crate) fn raw_put(query: Option<&str>) -> Result<RawPut, ApiError> {
-    let [ttl, absent, lock, _] = parameters(query, ["ttl", "absent", "lock", LOCK_ID])?;
+    let [ttl, absent, lock, lock_id] = parameters(query, ["ttl", "absent", "lock", LOCK_ID])?;
     let ttl = ttl.map(|text| {
         text.parse()
             .map_or(Err(InvalidWrite::Ttl), limits::check_ttl)
@@ -248,7 +252,12 @@ pub(crate) fn raw_put(query: Option<&str>) -> Result<RawPut, ApiError> {
         .map_err(|invalid| ApiError::bad_request(invalid.to_string()))?;
     let absent = flag("absent", absent.as_deref())?;
     if !flag("lock", lock.as_deref())? {
-        return Ok(RawPut::Value { ttl, absent });
+        let lock_id = lock_id.filter(|id| !id.is_empty());
+        return Ok(RawPut::Value {
+            ttl,
+            absent,
+            lock_id,
+        });
     }
     if ttl.is_some() || absent {
         let message = "lock=true cannot be combined with ttl or absent";

@@ -8,7 +8,7 @@ use super::error::ApiError;
 const TAG_BYTES: usize = 2 * SHA256_OUTPUT_LEN + 2;
 
 /// The SHA-256 of a value, in hexadecimal and in quotes. Clients keep tags, so this never changes.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntityTag([u8; TAG_BYTES]);
 
 impl EntityTag {

@@ -157,11 +157,13 @@ impl IntoParams for RawParams {
         let if_match = "Only if the value has one of these ETags; `*`: only if the key exists";
         let if_none_match =
             "Only if the value has none of these ETags; `*`: only if the key is absent";
+        let lock_id = "The lock's ID, which OpenTofu and Terraform append. With it, a repeated PUT that \
+                       has Content-MD5 gets the first result. Other requests ignore it";
         let all = [
             text("key", ParameterIn::Path, key).required(Required::True),
             text("If-Match", ParameterIn::Header, if_match),
             text("If-None-Match", ParameterIn::Header, if_none_match),
-            text("ID", ParameterIn::Query, "Ignored; OpenTofu appends it"),
+            text("ID", ParameterIn::Query, lock_id),
         ];
         all.map(ParameterBuilder::build).into()
     }

@@ -14,6 +14,7 @@ mod proxies;
 mod raw;
 mod raw_clients;
 mod raw_lock;
+mod raw_upload;
 mod reads;
 pub(super) mod rights;
 mod schemathesis;

@@ -4,6 +4,7 @@
 //! no POST, because a foreign web page can send one without a preflight.
 
 mod lock;
+mod upload;
 mod write;
 
 use axum::body::Body;
@@ -102,8 +103,12 @@ pub(super) async fn put(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let key = input::raw_key(request.uri().path())?;
-    let (ttl, absent) = match input::raw_put(request.uri().query())? {
-        RawPut::Value { ttl, absent } => (ttl, absent),
+    let (ttl, absent, lock_id) = match input::raw_put(request.uri().query())? {
+        RawPut::Value {
+            ttl,
+            absent,
+            lock_id,
+        } => (ttl, absent, lock_id),
         // Boxed, or each plain write would copy this large future.
         RawPut::Lock => return Box::pin(lock::handle(&app, &caller, key, request)).await,
     };
@@ -116,20 +121,20 @@ pub(super) async fn put(
         write.conditions = Preconditions::absent();
     }
     input::refuse_content_encoding(request.headers())?;
-    let ReceivedBody { bytes, share } = app.limits().receive_body(request.into_body()).await?;
-    let parsed = offload(bytes.len(), move || {
-        Ok((input::raw_value(&bytes)?, EntityTag::of(&bytes)))
-    });
-    let (text, tag) = parsed.await?;
-    let value = Some(NewValue { text, tag, ttl });
-    let written = write.run(&app, &node, &caller, value).await?;
+    if let Some(lock_id) = lock_id
+        && request.headers().contains_key("content-md5")
+        && write.conditions.is_empty()
+        && ttl.is_none()
+    {
+        let body = request.into_body();
+        return Box::pin(upload::handle(&app, &caller, write, lock_id, body)).await;
+    }
+    let (value, share) = receive_value(&app, request.into_body(), ttl).await?;
+    let tag = value.tag;
+    let written = write.run(&app, &node, &caller, Some(value)).await?;
     drop(share);
     let result = match written.outcome {
-        Outcome::Done { .. } => {
-            let mut response = done(written.index);
-            tag.add_to(response.headers_mut());
-            Ok(response)
-        }
+        Outcome::Done { .. } => Ok(stored(written.index, &tag)),
         conflict if absent => present_value(&app, &caller, &write.key, conflict).await,
         _ => Err(precondition_failed()),
     };
@@ -191,6 +196,20 @@ fn write_of(key: String, headers: &HeaderMap) -> Result<RawWrite, ApiError> {
     })
 }
 
+/// The body of a PUT, with its share of the memory for requests.
+async fn receive_value(
+    app: &AppState,
+    body: Body,
+    ttl: Option<u32>,
+) -> Result<(NewValue, Option<Share>), ApiError> {
+    let ReceivedBody { bytes, share } = app.limits().receive_body(body).await?;
+    let parsed = offload(bytes.len(), move || {
+        Ok((input::raw_value(&bytes)?, EntityTag::of(&bytes)))
+    });
+    let (text, tag) = parsed.await?;
+    Ok((NewValue { text, tag, ttl }, share))
+}
+
 /// A value that was read, with its share of the memory for responses.
 struct TaggedValue {
     value: String,
@@ -212,6 +231,12 @@ impl TaggedValue {
 fn done(index: u64) -> Response {
     let mut response = Response::new(Body::empty());
     response.headers_mut().insert(ASPEN_INDEX, index.into());
+    response
+}
+
+fn stored(index: u64, tag: &EntityTag) -> Response {
+    let mut response = done(index);
+    tag.add_to(response.headers_mut());
     response
 }
 
