@@ -86,6 +86,16 @@ impl Proxy {
         Self::start(example, &config, cluster)
     }
 
+    /// The example with the change for nodes without TLS, once it serves. `None` without its program.
+    pub(super) fn without_tls(example: &Example, cluster: &Cluster) -> Option<Self> {
+        if !has(&[example.program]) {
+            return None;
+        }
+        let proxy = Self::start(example, &(example.without_tls)(example.config), cluster);
+        proxy.wait_until_ready();
+        Some(proxy)
+    }
+
     fn wait_until_ready(&self) {
         // The client may use any host name for the proxy.
         let host = [("Host", "aspen.example.org")];
@@ -110,7 +120,7 @@ pub(super) struct Example {
     set_up: fn(&mut Command, &Path),
 }
 
-const NGINX: Example = Example {
+pub(super) const NGINX: Example = Example {
     program: "nginx",
     config: include_str!("../../../packaging/examples/nginx.conf"),
     without_tls: |config| without_lines(config, "proxy_ssl_").replace("https://", "http://"),
@@ -137,7 +147,7 @@ pub(super) const HAPROXY: Example = Example {
     },
 };
 
-const CADDY: Example = Example {
+pub(super) const CADDY: Example = Example {
     program: "caddy",
     config: include_str!("../../../packaging/examples/Caddyfile"),
     without_tls: |config| without_lines(config, "tls_trusted_ca_certs"),
@@ -162,13 +172,10 @@ type Check = fn(&mut Cluster, SocketAddr);
 
 /// Runs `check` with three nodes without TLS behind a proxy.
 fn behind_proxy(example: &Example, check: Check) {
-    if !has(&[example.program]) {
-        return;
-    }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let proxy = Proxy::start(example, &(example.without_tls)(example.config), &cluster);
-    proxy.wait_until_ready();
-    check(&mut cluster, proxy.address);
+    if let Some(proxy) = Proxy::without_tls(example, &cluster) {
+        check(&mut cluster, proxy.address);
+    }
 }
 
 /// Starts a node with a token, and with a certificate for the names that `aspenctl join` puts in.

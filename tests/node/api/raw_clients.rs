@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use common::authority::Authority;
-use common::client::{eventually, value};
+use common::client::{eventually, value, wait_for, wait_until_ready};
+use common::cluster::Cluster;
 use common::fixture::{Scratch, quick_scratch};
 use common::needs::skip_until_release;
 use common::node::{Node, bare_node};
@@ -13,6 +14,7 @@ use common::{Run, finished};
 use nix::sched::{CloneFlags, unshare};
 use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
 
+use super::proxies::{CADDY, Example, HAPROXY, NGINX, Proxy};
 use super::raw_lock::{FOLLOWER, cluster_for_failovers, while_the_leader_hangs};
 
 const TOKEN: &str = "shop-0123456789abcdef";
@@ -274,4 +276,107 @@ fn opentofu_locks_and_unlocks_while_the_leader_fails() {
     });
     assert!(status.success());
     assert_eq!(value(follower, "shop/lock"), None);
+}
+
+/// The bytes that wait in the sockets of the node `id`, in the socket that has the most.
+fn unread_bytes(cluster: &Cluster, id: u64) -> usize {
+    let address = cluster.address(id).to_string();
+    let mut ss = Command::new("ss");
+    ss.args(["-Htn", "state", "connected", "src", &address]);
+    let sockets = finished(&ss.output().unwrap()).out;
+    let unread = |line: &str| line.split_whitespace().nth(1).unwrap().parse().unwrap();
+    sockets.lines().map(unread).max().unwrap_or(0)
+}
+
+fn check_late_upload(example: &Example) {
+    /// More than HAProxy repeats by itself, and than any other request has.
+    const PADDING_BYTES: usize = 20_000;
+    let Some(site) = Site::with_tool("tofu") else {
+        return;
+    };
+    let cluster = cluster_for_failovers();
+    let Some(proxy) = Proxy::without_tls(example, &cluster) else {
+        return;
+    };
+    let backend = manual("backend");
+    let backend = backend.replace(
+        "https://127.0.0.1:8080",
+        &format!("http://{}", proxy.address),
+    );
+    // The provisioner runs between the lock and the upload.
+    let resource = r#"
+variable "run" {}
+resource "terraform_data" "run" {
+  triggers_replace = [var.run, file("padding")]
+  provisioner "local-exec" {
+    command = "touch locked; until rm go; do sleep 0.05; done 2>/dev/null"
+  }
+}
+"#;
+    site.write("main.tf", backend + resource);
+    site.write("padding", "x".repeat(PADDING_BYTES));
+    site.ok("tofu init");
+    let apply = |run: &str| format!("tofu apply -auto-approve -var run={run}");
+    let hung = FOLLOWER;
+
+    // The proxy chooses the node, so runs follow each other until the paused node gets an upload.
+    let is_caught = (0..30).any(|run| {
+        let _ = std::fs::remove_file(site.dir.join("locked"));
+        let child = site
+            .shell(&format!("exec {}", apply(&run.to_string())))
+            .spawn();
+        let mut tofu = KilledOnDrop(child.unwrap());
+        eventually("the provisioner", || site.dir.join("locked").exists());
+        for _ in 0..run % 3 {
+            value(proxy.address, "shop/lock");
+        }
+        cluster.pause(hung);
+        site.write("go", "");
+        let mut is_caught = false;
+        let status = wait_for("the end of the run", || {
+            is_caught |= unread_bytes(&cluster, hung) > PADDING_BYTES;
+            tofu.0.try_wait().unwrap()
+        });
+        assert!(status.success());
+        if !is_caught {
+            cluster.resume(hung);
+            wait_until_ready(cluster.address(hung));
+        }
+        is_caught
+    });
+    assert!(is_caught);
+    site.ok(&format!(
+        "tofu state pull >earlier; touch go; {}",
+        apply("later")
+    ));
+    let state = || value(cluster.address(3), "shop/state").unwrap();
+    let later = state();
+    assert!(later.contains("later"));
+
+    cluster.resume(hung);
+    wait_until_ready(cluster.address(hung));
+    eventually("the node has handled the upload", || {
+        let mut ss = Command::new("ss");
+        let address = cluster.address(hung).to_string();
+        ss.args(["-Htn", "state", "close-wait", "src", &address]);
+        ss.output().unwrap().stdout.is_empty() && unread_bytes(&cluster, hung) == 0
+    });
+    assert!(state() == later, "the late upload has replaced the state");
+    site.ok("tofu state push -force earlier");
+    assert!(!state().contains("later"));
+}
+
+#[test(slow)]
+fn behind_haproxy_a_late_upload_of_opentofu_leaves_the_later_state() {
+    check_late_upload(&HAPROXY);
+}
+
+#[test(slow)]
+fn behind_nginx_a_late_upload_of_opentofu_leaves_the_later_state() {
+    check_late_upload(&NGINX);
+}
+
+#[test(slow)]
+fn behind_caddy_a_late_upload_of_opentofu_leaves_the_later_state() {
+    check_late_upload(&CADDY);
 }
