@@ -173,6 +173,15 @@ fn settings_of(
             return Err(ConfigError::Invalid(problems));
         }
     };
+    if reader == ReadBy::Probe {
+        // A node keeps serving when its sources become invalid.
+        problems.retain(|problem| {
+            problem
+                .key
+                .as_deref()
+                .is_none_or(|key| key == "http.listen")
+        });
+    }
     // A conflict may exist only because this process lacks a value: the value was refused, or only
     // the service can read the secret. Such a conflict is not reported. After a problem without a
     // key (invalid TOML, an unknown variable), any value may be missing, so none is reported.
@@ -182,7 +191,7 @@ fn settings_of(
     unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     let conflicts = match reader {
         ReadBy::Node => cross_key_checks::conflicts(&settings, consent),
-        ReadBy::Client => Vec::new(),
+        ReadBy::Client | ReadBy::Probe => Vec::new(),
     };
     let are_values_valid = problems.is_empty();
     for conflict in conflicts {

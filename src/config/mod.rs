@@ -179,6 +179,22 @@ impl LoadedConfig {
         )
     }
 
+    /// Like [`Self::of_local_node`], without secrets. Only the address of the API is checked.
+    pub(crate) fn for_probe(
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+        default_file: &Path,
+    ) -> Result<Self, ConfigError> {
+        let overrides = Overrides::default();
+        let stores = CREDENTIAL_STORES.map(Path::new);
+        load_with(
+            &overrides,
+            environment,
+            default_file,
+            &stores,
+            ReadBy::Probe,
+        )
+    }
+
     pub(crate) fn legacy(&self) -> &LegacySettings {
         &self.legacy
     }

@@ -16,11 +16,16 @@ pub(crate) enum ReadBy {
     Node,
     /// A client, which may lack the node's permissions, and sends the token where the file says.
     Client,
+    /// A health probe. It needs only the address of the API, and no secret.
+    Probe,
 }
 
 impl ConfigSource {
     /// Adds the content of each secret's file that this source names.
     pub(crate) fn with_secret_files(mut self, reader: ReadBy) -> Self {
+        if reader == ReadBy::Probe {
+            return self;
+        }
         for file in std::mem::take(&mut self.secret_files) {
             let (key, origin) = (file.key, file.origin);
             let secret_key = file.path.trim_end_matches(FILE_SUFFIX);

@@ -1,8 +1,9 @@
 //! Commands for the cluster's members and leader.
 
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
+use super::wait_migration::migration_progress;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
@@ -23,10 +24,21 @@ pub(super) fn not_ready(client: &Client, endpoint: &str) -> String {
         .ok()
         .and_then(|response| response.into_body().read_to_vec().ok());
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-    match body["checks"]["raft"]["message"].as_str() {
-        Some(reason) => format!("is not ready: {reason}"),
-        None => "is not ready; see /readyz?verbose".to_owned(),
-    }
+    let checks = &body["checks"];
+    let mut all = checks.as_object().into_iter().flat_map(Map::values);
+    let message = checks["raft"]["message"]
+        .as_str()
+        .or_else(|| all.find_map(|check| check["message"].as_str()));
+    let reason = match (message, checks["storage"]["status"].as_str()) {
+        (Some(message), _) => message.to_owned(),
+        (None, Some("migrating")) => {
+            migration_progress(client, endpoint).unwrap_or_else(|| "it is migrating".to_owned())
+        }
+        (None, Some(phase @ ("starting" | "stopping"))) => format!("it is {phase}"),
+        // It has become ready between the two requests, or has not answered the second.
+        (None, _) => "it gives no reason; ask again".to_owned(),
+    };
+    format!("is not ready: {reason}")
 }
 
 pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {

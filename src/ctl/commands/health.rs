@@ -29,7 +29,7 @@ pub(crate) fn health(variables: &[(OsString, OsString)], json: bool) -> Result<b
 
 /// `$ASPENCTL_ENDPOINTS` does not count: another member's response would hide this node's failure.
 fn problem_of_local_node(variables: &[(OsString, OsString)]) -> Result<Option<String>, CtlError> {
-    let load = |file| LoadedConfig::of_local_node(variables.iter().cloned(), Path::new(file));
+    let load = |file| LoadedConfig::for_probe(variables.iter().cloned(), Path::new(file));
     let loaded = match load(DEFAULT_FILE) {
         // As in the other commands, a user who may not read the file gets the default address.
         Err(ConfigError::Read { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
@@ -37,7 +37,7 @@ fn problem_of_local_node(variables: &[(OsString, OsString)]) -> Result<Option<St
         }
         loaded => loaded?,
     };
-    let client = Client::of_node(&loaded.settings)?;
+    let client = Client::for_probe(&loaded.settings);
     let endpoint = &client.endpoints()[0];
     match client.request_with_short_timeout::<Ready>(endpoint, HttpRequest::get("/readyz")) {
         Ok(_) => Ok(None),

@@ -99,6 +99,11 @@ pub(crate) fn until_settled(
     }
 }
 
+/// How far the migration at the node's start has come; `None` if none runs.
+pub(super) fn migration_progress(client: &Client, endpoint: &str) -> Option<String> {
+    Some(health(client, endpoint).ok()?.offline?.to_string())
+}
+
 /// The response counts whatever its status is: an offline migration has 503.
 fn health(client: &Client, endpoint: &str) -> Result<MigrationHealth, CtlError> {
     let request = HttpRequest::get("/health");

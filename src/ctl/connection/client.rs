@@ -14,7 +14,7 @@ use ureq::http::Response;
 
 use super::endpoints::{self, Endpoints};
 use super::refusal_kind::RefusalKind;
-use super::tls::{self, ClientTls, LocalCertificate};
+use super::tls::{self, AnyCertificate, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
@@ -70,6 +70,23 @@ impl Client {
         let mut endpoints = endpoints::of_node(settings);
         endpoints.token = token::fixed(Some(token));
         Self::for_endpoints(endpoints, &ConnectionOptions::default())
+    }
+
+    /// Like [`Self::of_node`], for the health routes only. The node presents its former certificate
+    /// until it is reloaded, so any is accepted, and no token is sent.
+    pub(crate) fn for_probe(settings: &Sections) -> Self {
+        let urls = endpoints::of_node(settings).urls;
+        let sender = Sender::new(
+            USER_AGENT,
+            Arc::new(AnyCertificate),
+            token::fixed(None),
+            None,
+        );
+        Self {
+            connection: Connection::new(sender, urls, CALLER),
+            others: Vec::new(),
+            local_certificate: None,
+        }
     }
 
     pub(crate) fn for_endpoints(

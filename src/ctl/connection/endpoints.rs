@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use aspen_client::internal::is_url;
@@ -161,16 +162,23 @@ fn local_node(file: &Path, variables: &[(OsString, OsString)]) -> Result<Endpoin
     Ok(of_node(&loaded?.settings))
 }
 
+/// Where this machine reaches its own listener on `listen`.
+pub(crate) fn local_address(listen: SocketAddr) -> SocketAddr {
+    if !listen.ip().is_unspecified() {
+        return listen;
+    }
+    // A container may have no `::1`. A listener on `[::]` also takes IPv4.
+    if listen.is_ipv6() && UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
+        (Ipv6Addr::LOCALHOST, listen.port()).into()
+    } else {
+        (Ipv4Addr::LOCALHOST, listen.port()).into()
+    }
+}
+
 /// The node on this machine that has these settings.
 pub(super) fn of_node(settings: &Sections) -> Endpoints {
     let http = &settings.http;
-    let mut address = http.listen;
-    if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            std::net::SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
-            std::net::SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
-        });
-    }
+    let address = local_address(http.listen);
     let tls_pin = http.tls().map(|(certificate, _)| LocalCertificate {
         address: address.to_string(),
         certificate: certificate.to_owned(),

@@ -113,7 +113,23 @@ impl Trust for ClientTls {
             certificate: Some(chain.swap_remove(0)),
             algorithms: certificate::crypto_provider().signature_verification_algorithms,
             otherwise: None,
-            mismatch: CertificateError::ApplicationVerificationFailure,
+            mismatch: Some(CertificateError::ApplicationVerificationFailure),
+        };
+        verifier.into_config().map_err(to_ureq_error)
+    }
+}
+
+/// For a request that carries no secret, and whose response decides nothing about data.
+#[derive(Debug)]
+pub(super) struct AnyCertificate;
+
+impl Trust for AnyCertificate {
+    fn config_for(&self, _address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
+        let verifier = PinnedCertificate {
+            certificate: None,
+            algorithms: certificate::crypto_provider().signature_verification_algorithms,
+            otherwise: None,
+            mismatch: None,
         };
         verifier.into_config().map_err(to_ureq_error)
     }
@@ -134,7 +150,7 @@ impl RemoteTrust {
             otherwise: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
                 .build()
                 .ok(),
-            mismatch: CertificateError::UnknownIssuer,
+            mismatch: Some(CertificateError::UnknownIssuer),
         };
         verifier.into_config()
     }
@@ -198,9 +214,9 @@ fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlErr
 struct PinnedCertificate {
     certificate: Option<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
-    /// Judges any other certificate. Without it, that is refused with `mismatch`.
+    /// Judges any other certificate. Without it, that is refused with `mismatch`, if there is one.
     otherwise: Option<Arc<WebPkiServerVerifier>>,
-    mismatch: CertificateError,
+    mismatch: Option<CertificateError>,
 }
 
 impl PinnedCertificate {
@@ -228,11 +244,12 @@ impl ServerCertVerifier for PinnedCertificate {
         {
             return Ok(ServerCertVerified::assertion());
         }
-        match &self.otherwise {
-            Some(other) => {
+        match (&self.otherwise, &self.mismatch) {
+            (Some(other), _) => {
                 other.verify_server_cert(presented, intermediates, name, ocsp_response, now)
             }
-            None => Err(self.mismatch.clone().into()),
+            (None, Some(mismatch)) => Err(mismatch.clone().into()),
+            (None, None) => Ok(ServerCertVerified::assertion()),
         }
     }
 
@@ -289,7 +306,7 @@ pub(super) fn explain_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
             "presents a certificate that differs from http.tls_certificate on this machine; if that \
-             file is newer, run systemctl reload aspen-node"
+             file is newer, run systemctl reload aspen-node, or send the node SIGHUP"
                 .to_owned()
         }
         rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {

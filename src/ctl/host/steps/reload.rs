@@ -1,6 +1,5 @@
 //! Gives a running node the credentials in `/etc/credstore`, and checks that they are in force.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use crate::config::settings::Secret;
 use crate::config::{CredentialUpdate, LoadedConfig, credential_update_file};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::connection::endpoints::local_address;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
@@ -170,14 +170,7 @@ impl ExpectedCredentials {
         if credential != Credential::Secret {
             return accepts_token(&Client::of_node_with_token(&self.settings, value)?);
         }
-        let mut peer = self.settings.cluster.peer_listen;
-        if peer.ip().is_unspecified() {
-            peer.set_ip(if peer.is_ipv4() {
-                Ipv4Addr::LOCALHOST.into()
-            } else {
-                Ipv6Addr::LOCALHOST.into()
-            });
-        }
+        let peer = local_address(self.settings.cluster.peer_listen);
         // The handshake succeeds only if the node presents the current secret, or `value`.
         accepts_secret(
             &peer.to_string(),
