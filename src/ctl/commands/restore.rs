@@ -50,7 +50,7 @@ pub(crate) const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"))
 
 /// Where in the data directory a backup from a stream rests. The name is fixed, so that the next
 /// restore replaces what a killed one has left.
-const RECEIVED: &str = "received-backup";
+pub(crate) const RECEIVED: &str = "received-backup";
 
 /// Options of `aspenctl restore`.
 #[derive(Args, Debug)]

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::libc;
+use nix::unistd::{AccessFlags, access};
 
 use super::{compressed, output_file};
 use crate::ctl::error::CtlError;
@@ -60,7 +61,12 @@ impl InputStream {
         place: &Path,
         work: impl FnOnce(&Path) -> Result<T, CtlError>,
     ) -> Result<T, CtlError> {
-        let mut spool = create(place)?;
+        let spool = self.save(create(place)?)?;
+        work(&spool.path).map_err(|error| self.named_in(&error))
+    }
+
+    /// Fills `spool` with the stream.
+    pub(crate) fn save(&self, mut spool: TemporaryFile) -> Result<TemporaryFile, CtlError> {
         let bar = progress::bytes(None);
         let copied = io::copy(&mut bar.wrap_read(&self.file), &mut spool.file);
         bar.finish_and_clear();
@@ -71,16 +77,26 @@ impl InputStream {
         {
             return Err(CtlError::Data(format!("{} {what}", self.name)));
         }
-        work(&spool.path).map_err(|error| CtlError::Partial {
-            message: format!("in the temporary copy of {}: {}", self.name, Chain(&error)),
+        Ok(spool)
+    }
+
+    /// An error about the saved file, with the name of the stream.
+    pub(crate) fn named_in(&self, error: &CtlError) -> CtlError {
+        CtlError::Partial {
+            message: format!("in the temporary copy of {}: {}", self.name, Chain(error)),
             exit: error.exit(),
-        })
+        }
     }
 }
 
-/// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory.
+/// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory. In a container with
+/// a read-only root, only the volume that `$STATE_DIRECTORY` names can be written.
 pub(crate) fn temporary_place() -> PathBuf {
-    let dir = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
+    let named = |variable: &str| std::env::var_os(variable).filter(|dir| !dir.is_empty());
+    let mut dir = named("TMPDIR");
+    if dir.is_none() && access("/var/tmp", AccessFlags::W_OK).is_err() {
+        dir = named("STATE_DIRECTORY");
+    }
     let name = format!("aspenctl-{:016x}", rand::random::<u64>());
     Path::new(&dir.unwrap_or_else(|| "/var/tmp".into())).join(name)
 }

@@ -93,6 +93,32 @@ fn a_stream_that_is_cut_short_or_compressed_is_refused_by_its_name() {
 }
 
 #[test(slow)]
+fn only_a_complete_stream_replaces_the_data_in_a_directory() {
+    let shell = Shell::new();
+    let restore = "aspenctl restore --node-id 1 --data-dir data --from -";
+    shell.run(&format!("aspenctl backup - | {restore}"), 0);
+    shell.run("aspenctl put city Bonn && aspenctl backup saved", 0);
+    let data = shell.1.join("data");
+    let before = listing(&data);
+    let cut = shell.run(&format!("head -c 5000 saved | {restore} --replace -y"), 65);
+    assert!(cut.err.contains("standard input"), "{cut:?}");
+    let planned = shell.run(&format!("{restore} --replace --dry-run <saved"), 0);
+    assert!(
+        planned.out.contains("Verified standard input"),
+        "{planned:?}"
+    );
+    shell.run(&format!("{restore} --replace <saved"), 75);
+    assert_eq!(listing(&data), before);
+
+    shell.run(&format!("cat saved | {restore} --replace -y"), 0);
+    let mut after = listing(&data);
+    after.retain(|name| !name.starts_with("set-aside-"));
+    assert_eq!(after, before);
+    let mut node = node_on(&data).start();
+    assert_eq!(value(node.ready(), "city").unwrap(), "Bonn");
+}
+
+#[test(slow)]
 fn a_stream_is_refused_where_it_has_no_meaning() {
     let shell = Shell::new();
     for line in [

@@ -8,9 +8,11 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::ctl::commands::restore::RestoreOptions;
+use crate::ctl::commands::restore::{RECEIVED, RestoreOptions};
 use crate::ctl::commands::verify_backup;
 use crate::ctl::error::CtlError;
+use crate::ctl::files::output_file;
+use crate::ctl::files::spool::InputStream;
 use crate::ctl::host::lock::take_host;
 use crate::ctl::host::plan::{FactSheet, Plan, summary};
 use crate::ctl::host::repair::service_on;
@@ -40,10 +42,25 @@ pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bo
     if durable::exists(&dir.lock()) {
         drop(LockedDir::take(dir.clone(), "aspenctl")?);
     }
-    let from = verify_backup::newest_in(&options.from)?;
-    let backup = verify_backup::examine(&from)?;
+    // The copy of a stream is removed when this function returns.
+    let (from, name, backup, _copy) = match InputStream::open(&options.from)? {
+        Some(stream) => {
+            // Not `spool::create`, with which SIGHUP would end the process in the middle of the plan.
+            let copy = stream.save(output_file::create(&dir.path().join(RECEIVED))?)?;
+            let examined = verify_backup::examine(&copy.path);
+            let mut backup = examined.map_err(|error| stream.named_in(&error))?;
+            backup.path.clone_from(&stream.name);
+            (copy.path.clone(), stream.name, backup, Some(copy))
+        }
+        None => {
+            let from = verify_backup::newest_in(&options.from)?;
+            let backup = verify_backup::examine(&from)?;
+            let name = from.display().to_string();
+            (from, name, backup, None)
+        }
+    };
 
-    let mut found = FactSheet::new(format!("Verified {}.", from.display()));
+    let mut found = FactSheet::new(format!("Verified {name}."));
     let mut contents = output::keys(backup.keys);
     if let Some(at) = &backup.backed_up_at {
         contents += &format!(", made at {at}");
