@@ -317,8 +317,10 @@ fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<S
 /// A warning if the mode of the key's file lets "others" read or write it.
 #[allow(clippy::disallowed_methods)] // must follow symbolic links, as reading the key does
 fn permission_warning(path: &Path) -> Option<String> {
-    use std::os::unix::fs::PermissionsExt as _;
-    let mode = std::fs::metadata(path).ok()?.permissions().mode();
+    use nix::unistd::{Gid, getegid, geteuid, getgroups};
+    use std::os::unix::fs::MetadataExt as _;
+    let file = std::fs::metadata(path).ok()?;
+    let mode = file.mode();
     let access = if mode & 0o004 != 0 {
         "read"
     } else if mode & 0o002 != 0 {
@@ -327,9 +329,21 @@ fn permission_warning(path: &Path) -> Option<String> {
         return None;
     };
     let (shown, quoted) = (path.display(), shell_quote::path(path));
+    let (user, group) = (geteuid(), getegid());
+    let owning_group = Gid::from_raw(file.gid());
+    let keeps_access = user.is_root()
+        || user.as_raw() == file.uid()
+        || group == owning_group
+        || getgroups().is_ok_and(|groups| groups.contains(&owning_group));
+    // Otherwise the node reads the key as one of the "others", and the new mode would lock it out.
+    let first = if keeps_access {
+        String::new()
+    } else {
+        format!("chgrp {group} {quoted} && ")
+    };
     Some(format!(
         "The private key in {shown} can be {access} by every user of this machine; \
-         chmod 640 {quoted}"
+         {first}chmod 640 {quoted}"
     ))
 }
 
