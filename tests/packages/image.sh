@@ -1,6 +1,6 @@
 #!/bin/bash
-# image.sh SCRIPT: builds the image, and runs SCRIPT in the current directory, where `docker` is a Podman
-# that nobody else uses. Its storage, mounts, network and processes end with this script. The network reaches
+# image.sh SCENARIO: builds the image, and runs that function of image-scenarios.sh in the current directory,
+# with a Podman that nobody else uses. Its storage, mounts, network and processes end with this script. The network reaches
 # no registry, so the base image is target/image-tools/base.tar.
 set -euo pipefail
 top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -36,16 +36,6 @@ network_backend = "netavark"
 network_config_dir = "/run/containers/networks"
 END
 
-docker() {
-  if [ "$1" = compose ]; then "$target/image-tools/bin/docker-compose" "${@:2}"; else podman "$@"; fi
-}
-
-exits_with() {
-  local code=0
-  "${@:2}" || code=$?
-  [ $code = "$1" ]
-}
-
 # This also removes the containers' cgroups.
 trap 'podman rm --all --force --time 0 >/dev/null' EXIT
 podman import --quiet "$target/image-tools/base.tar" localhost/base
@@ -53,6 +43,6 @@ CARGO_TARGET_DIR=/run/build CONTAINER_ENGINE=podman \
   "$top/packaging/build" --profile dev --compiled "$target/debug" --base localhost/base image
 podman system service --time 0 $DOCKER_HOST &
 until [ -S /run/engine.sock ]; do sleep 0.1; done
-cp "$top/packaging/examples/compose.yaml" .
-set -x
-eval "$1" </dev/null
+# shellcheck source=tests/packages/image-scenarios.sh
+. "$top/tests/packages/image-scenarios.sh"
+"$1" </dev/null
