@@ -246,7 +246,7 @@ failed_steps_of_one_node() {
   with_each_step_failing "$(backup_of_one_node)" 2 start_again
   stop_writer
   back_up_one_node
-  with_each_step_failing "$(printed 'Restoring one node' 1)" 4 start_again
+  with_each_step_failing "$(printed 'Restoring one node' 1)" 5 start_again
 
   # Neither a backup that is cut short nor the command for a new host replaces later writes.
   start_writer 8080

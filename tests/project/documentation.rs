@@ -47,7 +47,6 @@ const FOREIGN: &[&str] = &[
     "--test",
     "--update-catalog",
     "--value-bytes",
-    "--volumes-from",
     "--wait",
 ];
 /// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
