@@ -29,6 +29,7 @@ pub(crate) struct Wait {
     pub(crate) current: Duration,
     /// What `current` was when work last completed.
     pub(crate) previous: Duration,
+    is_pending: bool,
     /// The number of completed operations at the previous poll.
     done: u64,
     /// The longest wait of the last period, and of this one.
@@ -39,9 +40,10 @@ pub(crate) struct Wait {
 impl Wait {
     /// Records a poll. `passed` is the time since the previous poll.
     pub(crate) fn advance(&mut self, work: Work, passed: Duration) {
+        self.is_pending = work.asked > work.done;
         if work.done != self.done {
             self.previous = std::mem::take(&mut self.current);
-        } else if work.asked > work.done {
+        } else if self.is_pending {
             self.current += passed;
         } else {
             self.current = Duration::ZERO;
@@ -53,6 +55,15 @@ impl Wait {
             self.peaks = [self.peaks[1], Duration::ZERO];
         }
         self.peaks[1] = self.peaks[1].max(self.current);
+    }
+
+    /// How long the pending work is likely to wait.
+    pub(crate) fn expected(&self) -> Duration {
+        if self.is_pending {
+            self.current.max(self.previous)
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// The longest recent wait.

@@ -159,10 +159,14 @@ impl Progress {
 
     /// Why neither this leader nor its followers are ready.
     pub(super) fn outage(&self) -> Option<String> {
-        let (id, seconds) = (self.id, self.waited().as_secs());
-        if self.waited() >= LONG_HANG {
+        // Commits that are far apart end no outage: every write still times out.
+        let expected = self.waits.log.expected().max(self.waits.commit.expected());
+        let waited = self.waited().max(expected);
+        let id = self.id;
+        if waited >= LONG_HANG {
+            let seconds = waited.as_secs();
             Some(format!(
-                "the leader, node {id}, has completed no write for {seconds} s"
+                "writes wait for {seconds} s or more on the leader, node {id}"
             ))
         } else if self.waits.room.current >= NO_ROOM_TIME {
             Some(format!(
