@@ -68,6 +68,8 @@ fn a_script_may_return_to_an_earlier_value() {
     check(&[], &[("x", a, a), ("x", b, b), ("x", a, a)]);
     let there_and_back = [("x", "a", "a"), ("x", "b", "b")].repeat(3);
     check(&[MD5], &there_and_back);
+    let edited = &*a.replace("one", "two");
+    check(&[MD5], &[("x", a, a), ("x", edited, edited), ("x", a, a)]);
 }
 
 #[test]

@@ -7,8 +7,8 @@
 //! - The idempotency key is derived from the key, the `ID` and the body, so all copies have one
 //!   result. The header is not used: a proxy may add a new one to each copy.
 //! - A run never returns to an earlier state, because each has a higher `serial`. A script may
-//!   return to a body without one. So such a body is written again, unless the key has a value that
-//!   this `ID` has not uploaded.
+//!   return to an earlier body. So a body is written again, unless the key has a higher `serial`, or
+//!   a value that this `ID` has not uploaded.
 //! - The cluster may have forgotten the upload, or may never have seen it. But a node that resumes
 //!   still has the state from before it hung. So an upload gets 503 if a state that is at least as
 //!   new has reached the node after it. Only a client that still waits can repeat the request, so
@@ -82,12 +82,11 @@ impl Upload<'_> {
                 Some(current) => (Some(current.value), Some(current.tag), current.share),
                 None => (None, None, None),
             };
-            let is_overtaken = match &current {
-                Some(current) if serial.is_some() && tag != at_arrival => {
-                    serial_of(current.clone()).await? >= serial
-                }
-                _ => false,
+            let current_serial = match &current {
+                Some(current) if serial.is_some() => serial_of(current.clone()).await?,
+                _ => None,
             };
+            let is_overtaken = serial.is_some() && tag != at_arrival && current_serial >= serial;
             let change = match current {
                 _ if is_overtaken => self.write.certain_conflict(),
                 // Legacy data may have a value that is too long for a condition.
@@ -98,7 +97,10 @@ impl Upload<'_> {
             };
             let written = self.submit(&value.tag, change, attempt).await?;
             if matches!(written.outcome, Outcome::Done { .. }) {
-                if written.replayed && serial.is_none() && self.returns_to(value, tag).await? {
+                if written.replayed
+                    && current_serial <= serial
+                    && self.returns_to(value, tag).await?
+                {
                     let value = Some(value.clone());
                     return self
                         .write
