@@ -152,6 +152,7 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     for id in cluster.ids() {
         cluster.stop(id);
     }
+    assert!(cluster.logged(stuck, "the disk is slow") > 0);
 }
 
 #[test(slow)]
@@ -217,6 +218,40 @@ fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
     for id in cluster.ids() {
         cluster.stop(id);
     }
+}
+
+#[test(slow)]
+fn a_leader_without_room_for_a_snapshot_names_the_member_that_waits() {
+    if !is_root("full disks") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"; 3], DISK);
+    cluster
+        .environment
+        .push(("ASPEN_RAFT__LOG_KEEP", "1MiB".to_owned()));
+    for id in cluster.ids() {
+        cluster.stop(id);
+        cluster.start(id);
+    }
+    let leader = settled_leader(&cluster);
+    let (address, lagging) = (cluster.address(leader), cluster.others(leader)[0]);
+    cluster.kill(lagging);
+    let value = "v".repeat(100 << 10);
+    for number in 0..40 {
+        put(address, &format!("key-{number}"), &value);
+    }
+    let is_purged = |response: &Response| response.json()["last_purged"].as_u64() > Some(20);
+    until(|| get(address, "/status"), is_purged);
+    // No member has room, so the leader stays.
+    let other = cluster.others(leader)[1];
+    for id in [other, leader] {
+        cluster.disk(id).leave_free(NEARLY_FULL);
+    }
+    cluster.start(lagging);
+    let waits = format!("Node {lagging} stays behind until this node has room");
+    let logged = |text: &str| cluster.logged(leader, text) + cluster.logged(other, text);
+    until(|| get(address, "/status"), |_| logged(&waits) > 0);
+    assert_eq!(logged("The state machine failed"), 0);
 }
 
 #[test(slow)]
