@@ -163,7 +163,7 @@ impl Machine {
 
     /// Leaves no room even for deletes.
     pub(crate) fn fill_disk(&self) {
-        space::fill(self.dir.lock().path());
+        space::fill(self.dir.lock().path(), *self.backend.lock());
         // A thread measures the space in real time. A run is repeatable only if it waits for that.
         let node = self.node().unwrap();
         while node.status().full.is_none() {
