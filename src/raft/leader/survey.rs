@@ -58,10 +58,11 @@ fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {
 
 /// The part of this node's report that is not about the cluster.
 fn own_state(context: &Context) -> Report {
-    let (health, waits) = (context.gate.health(), *context.condition.waits.lock());
-    let may_lead = health.lock.is_none()
-        && context.condition.corruption.now().is_none()
-        && context.peers.replication_stall().is_none();
+    let health = context.gate.health();
+    let waits = *context.condition.waits.lock();
+    // A lock on the database counts only by the wait that it causes, so a brief one moves no leadership.
+    let may_lead =
+        context.condition.corruption.now().is_none() && context.peers.replication_stall().is_none();
     let mut report = Report {
         apply_time: may_lead.then(|| waits.apply.longest()),
         is_stalled: health.unresponsive().is_some(),
