@@ -11,13 +11,25 @@ const PERIOD: Duration = Duration::from_secs(5);
 pub(crate) struct Waits {
     pub(crate) log: Wait,
     pub(crate) apply: Wait,
-    /// A leader's wait for a quorum to store its entries.
+    /// A leader's wait for the next commit.
     pub(crate) commit: Wait,
+    /// A leader's wait for all entries up to `awaited`. It is longer if commits only trickle.
+    pub(crate) latency: Wait,
+    awaited: Work,
     /// A leader's wait for a quorum with room, while it commits nothing.
     pub(crate) room: Wait,
 }
 
 impl Waits {
+    /// Records a poll of the `entries` that this node has to commit.
+    pub(crate) fn advance_commits(&mut self, entries: Work, passed: Duration) {
+        if entries.done >= self.awaited.asked.min(entries.asked) {
+            self.awaited = entries;
+        }
+        self.commit.advance(entries, passed);
+        self.latency.advance(self.awaited, passed);
+    }
+
     pub(crate) fn for_disk(&self) -> Duration {
         self.log.current.max(self.apply.current)
     }

@@ -160,7 +160,7 @@ impl Progress {
     /// Why neither this leader nor its followers are ready.
     pub(super) fn outage(&self) -> Option<String> {
         // Commits that are far apart end no outage: every write still times out.
-        let expected = self.waits.log.expected().max(self.waits.commit.expected());
+        let expected = self.waits.log.expected().max(self.waits.latency.expected());
         let waited = self.waited().max(expected);
         let id = self.id;
         if waited >= LONG_HANG {

@@ -127,7 +127,8 @@ impl Peer {
             let error = report_storage_failure(error);
             return StreamingError::Unreachable(Unreachable::new(&error));
         }
-        let (id, refusals) = (self.id, &self.peers.local().refusals);
+        let id = self.id;
+        let refusals = &self.peers.local().refusals;
         if let Some(reason) = refusals.line_for(&format!("snapshot for {id}"), &error.to_string()) {
             tracing::warn!(
                 target: "aspen::raft::network::snapshot",

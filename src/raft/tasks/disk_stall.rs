@@ -72,7 +72,8 @@ pub(crate) fn watch(context: &Context, vote_lease: VoteLease) -> StallMonitor {
 }
 
 async fn observe(context: Context) {
-    let (condition, stall_timeout) = (&context.condition, stall_timeout(context.election_timeout));
+    let condition = &context.condition;
+    let stall_timeout = stall_timeout(context.election_timeout);
     let (mut waits, mut reads) = (Waits::default(), Wait::default());
     let (mut last_poll, mut last_hang) = (Instant::now(), None);
     loop {
@@ -124,7 +125,7 @@ fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
         commit.asked = metrics.last_log_index.map_or(0, |last| last + 1);
         room.asked += u64::from(survey::progress(context).lacks_room());
     }
-    waits.commit.advance(commit, passed);
+    waits.advance_commits(commit, passed);
     waits.room.advance(room, passed);
 }
 

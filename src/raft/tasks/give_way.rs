@@ -46,7 +46,9 @@ pub(super) async fn collect_reports(context: Context) {
 /// Runs until it is dropped. It enables elections, but not before `vote_lease` has expired, not while the
 /// cluster is being formed, and not while the disk hangs: the node could not make its own vote durable.
 pub(super) async fn run(context: Context, vote_lease: VoteLease) {
-    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let raft = &context.raft;
+    let election_timeout = context.election_timeout;
+    let forming_cluster = &context.condition.run.forming_cluster;
     let earliest_election = vote_lease.earliest_election(election_timeout);
     let hold_time = HOLD_BACK_TIMEOUTS * election_timeout + LONG_HANG;
     let (mut last_leader, mut next_survey) = (Instant::now(), Instant::now());
@@ -55,7 +57,8 @@ pub(super) async fn run(context: Context, vote_lease: VoteLease) {
     let mut holds_back = false;
     loop {
         sleep(POLL_INTERVAL).await;
-        let (now, metrics) = (Instant::now(), raft.metrics().borrow_watched().clone());
+        let now = Instant::now();
+        let metrics = raft.metrics().borrow_watched().clone();
         let term = metrics.vote.leader_id.term;
         let has_leader = known_leader(&metrics, context.peers.local(), election_timeout).is_some();
         if has_leader {
@@ -83,11 +86,7 @@ pub(super) async fn run(context: Context, vote_lease: VoteLease) {
             }
         }
         let must_wait = earliest_election.is_some_and(|end| now < end)
-            || context
-                .condition
-                .run
-                .forming_cluster
-                .load(Ordering::Relaxed)
+            || forming_cluster.load(Ordering::Relaxed)
             || context.condition.health.now().hangs;
         raft.runtime_config().elect(!holds_back && !must_wait);
     }
