@@ -344,6 +344,12 @@ second_directory() {
     await request 9083 greeting
     compose down -v
   )
+  (
+    # Compose ignores the case, so this is the first cluster's project.
+    new_directory ../Aspen
+    for block in 1 2; do follow 'A cluster of three' $block; done
+    if paste_in "$(printed 'A cluster of three' 3)"; then fail 'it has formed a cluster'; fi
+  )
   expect "$containers" "$(podman ps -q --no-trunc | sort)"
   cluster_has_every_write
   compose exec node1 sh -c 'aspenctl verify /var/backups/aspen/*.db'
