@@ -155,6 +155,32 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     assert!(cluster.logged(stuck, "the disk is slow") > 0);
 }
 
+/// Regression: an operation of the leader's log that took two syncs counted as one very slow sync.
+#[test(slow)]
+fn leadership_rests_on_equally_slow_disks() {
+    if !is_root("slow disks") || !has(&["strace"]) {
+        return;
+    }
+    let cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    let leader = settled_leader(&cluster);
+    let body = json!({ "value": "v", "ttl": 600 });
+    let write = || send_request(cluster.address(leader), "PUT", "/api/kv/key", Some(&body));
+    until(write, |response| response.status == 200);
+    let slow_down = |id| {
+        slow(
+            cluster.pid(id),
+            &[],
+            "fdatasync",
+            Duration::from_millis(2_500),
+        )
+    };
+    let _slowed = Vec::from_iter(cluster.ids().into_iter().map(slow_down));
+    for _ in 0..8 {
+        write();
+    }
+    assert_eq!(cluster.logged(leader, "Handing leadership over"), 0);
+}
+
 #[test(slow)]
 fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself() {
     if !is_root("a slow database") || !has(&["strace"]) {

@@ -22,7 +22,7 @@ pub(crate) enum Room {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogProgress {
     pub(crate) room: Room,
-    /// How long the current sync has taken so far.
+    /// How long its current operation has taken so far.
     pub(crate) waited: Duration,
     /// The longest recent sync, the current one included.
     pub(crate) sync_time: Duration,

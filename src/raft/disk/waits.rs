@@ -10,6 +10,8 @@ const PERIOD: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Waits {
     pub(crate) log: Wait,
+    /// Like `log`, for each sync. Some operations of the log take two.
+    pub(crate) sync: Wait,
     pub(crate) apply: Wait,
     /// A leader's wait for the next commit.
     pub(crate) commit: Wait,

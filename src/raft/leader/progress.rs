@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use crate::format::wire::report::{LogProgress, Report, Room};
 use crate::raft::disk::waits::Waits;
-use crate::raft::timing::{LONG_HANG, SLOWEST_SYNC, TOO_SLOW};
+use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
 
 /// A leader gives way to a quorum that is this much faster. The factor keeps leadership at rest on
-/// erratic disks, and during the three syncs of a checkpoint.
+/// erratic disks.
 const MUCH_FASTER: u32 = 4;
+
+/// A state machine that waits for fewer syncs than these may only be making a checkpoint.
+const CHECKPOINT_SYNCS: u32 = 8;
 
 /// A cluster without room stays ready for this long, because it serves reads and deletes, and a purge
 /// often makes room again.
@@ -145,12 +148,14 @@ impl Progress {
     /// to this node in turn.
     pub(crate) fn better_leader(&self) -> Option<u64> {
         let own = self.own_commit_time().unwrap_or(Duration::MAX);
-        let own_or_apply = own.max(self.waits.apply.current);
+        let apply = self.waits.apply.current;
+        if own.max(apply) < self.stall_timeout {
+            return None;
+        }
         let offers = self.voters.last()?.iter().filter_map(|id| {
             let time = self.commit_time_of(*id)?;
             let is_better = time <= SLOWEST_SYNC
-                && own_or_apply >= self.stall_timeout
-                && (own_or_apply >= MUCH_FASTER * time || own >= TOO_SLOW);
+                && (own >= TOO_SLOW.min(MUCH_FASTER * time) || apply >= CHECKPOINT_SYNCS * time);
             // A successor that has all entries takes over without waiting for an election.
             is_better.then_some((self.others.get(id)?.lag > 0, time, *id))
         });
@@ -159,22 +164,25 @@ impl Progress {
 
     /// Why neither this leader nor its followers are ready.
     pub(super) fn outage(&self) -> Option<String> {
-        // Commits that are far apart end no outage: every write still times out.
+        // Commits that are far apart end no outage, if every write still times out.
         let expected = self.waits.log.expected().max(self.waits.latency.expected());
-        let waited = self.waited().max(expected);
-        let id = self.id;
-        if waited >= LONG_HANG {
-            let seconds = waited.as_secs();
-            Some(format!(
-                "writes wait for {seconds} s or more on the leader, node {id}"
-            ))
-        } else if self.waits.room.current >= NO_ROOM_TIME {
-            Some(format!(
-                "the leader, node {id}, finds no quorum with room for writes"
-            ))
-        } else {
-            None
+        let is_out = self.waited() >= LONG_HANG
+            || expected >= REQUEST_TIME
+            || self.waits.room.current >= NO_ROOM_TIME;
+        if !is_out {
+            return None;
         }
+        let cause = if self.lacks_room() {
+            "it finds no quorum with room on its disks"
+        } else if self.waits.for_disk() >= self.stall_timeout {
+            "it waits for its disk"
+        } else {
+            "it waits for the disks or the links of its followers"
+        };
+        Some(format!(
+            "the leader, node {}, completes no writes: {cause}",
+            self.id
+        ))
     }
 
     /// Whether a write on this leader would take longer than usual, so that no TTL may run.

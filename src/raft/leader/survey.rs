@@ -70,7 +70,7 @@ fn own_state(context: &Context) -> Report {
     };
     report.log.room = context.gate.room(&health);
     report.log.waited = waits.log.current;
-    report.log.sync_time = waits.log.longest();
+    report.log.sync_time = waits.sync.longest();
     report
 }
 

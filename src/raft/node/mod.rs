@@ -288,14 +288,11 @@ impl Node {
         self.require_servable(Consistency::Linearizable)
             .map_err(Corruption::into_public)?;
         let context = &self.0.context;
+        let waits = *context.condition.waits.lock();
         // A leader would have given way to a better member, so a load balancer may have no other node.
-        let limit = if is_leader(&context.raft) {
-            LONG_HANG
-        } else {
-            TOO_SLOW
-        };
+        let is_too_slow = !is_leader(&context.raft) && waits.sync.current >= TOO_SLOW;
         let mut health = context.gate.health();
-        if context.condition.waits.lock().for_disk() < limit {
+        if !is_too_slow && waits.for_disk() < LONG_HANG {
             health.stall = None;
         }
         if let Some(reason) = health.unresponsive() {

@@ -113,7 +113,12 @@ async fn observe(context: Context) {
 }
 
 fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
-    waits.log.advance(context.log.work(), passed);
+    let mut work = context.log.work();
+    waits.log.advance(work, passed);
+    let syncs = context.log.syncs();
+    work.asked += syncs;
+    work.done += syncs;
+    waits.sync.advance(work, passed);
     waits
         .apply
         .advance(context.condition.applying.work(), passed);

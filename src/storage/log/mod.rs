@@ -50,6 +50,7 @@ mod wal_flusher;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -413,6 +414,11 @@ impl Log {
     #[must_use]
     pub fn work(&self) -> Work {
         self.queue().work()
+    }
+
+    /// How many syncs have begun.
+    pub(crate) fn syncs(&self) -> u64 {
+        self.queue().file.syncs.load(Ordering::Relaxed)
     }
 
     /// Why writes are stalled, if they are: the disk is full, and the log retries.

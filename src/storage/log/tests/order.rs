@@ -14,7 +14,7 @@ fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
     let log = faults.open(&path, u64::MAX);
     wait(|done| log.append(entries(1, 0..1), done));
     let held = faults.hold();
-    let syncs_so_far = || log.queue().file.syncs.load(Ordering::Relaxed);
+    let syncs_so_far = || log.syncs();
     let before = syncs_so_far();
     let results: Vec<_> = (1..500)
         .map(|index| {
