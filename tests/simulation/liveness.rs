@@ -6,7 +6,7 @@
 //!
 //! - within [`PROMISE`], some node is ready and takes writes, and the cluster goes on like that;
 //! - a working node that takes writes is ready;
-//! - no node is ready that has acknowledged no write for as long;
+//! - no node stays ready that has acknowledged no write for as long;
 //! - no TTL runs while nothing commits.
 //!
 //! Two situations are limits of the product, and are left out: a *leader without room for a snapshot*
@@ -36,6 +36,8 @@ use crate::run::{Run, World, simulate};
 use crate::slow_disks::{SLOWEST_SYNC_MS, any_sync_time};
 
 const PROMISE: Duration = Duration::from_secs(45);
+/// How long a write may take.
+const WRITE_TIME: Duration = Duration::from_secs(10);
 /// For so many seconds in a row, a cluster must serve.
 const STEADY_SECONDS: usize = 15;
 /// So much of a time without acknowledged writes may count for TTLs: a write takes two slow syncs, and
@@ -235,17 +237,21 @@ impl Observer {
         format!("r: ready, w: written, #: both{}", String::from_iter(lines))
     }
 
+    /// A commit, such as the first one of a new leader, makes nodes ready until writes have had time to fail.
     fn assert_ready_nodes_write(&self) {
-        let probes = self.probes();
         let mut last_writes = BTreeMap::new();
-        for probe in &probes {
+        let mut last_unready = BTreeMap::new();
+        for probe in &self.probes() {
             let last_write = last_writes.entry(probe.node).or_insert(probe.began);
+            let last_unready = last_unready.entry(probe.node).or_insert(probe.began);
             if probe.acknowledged.is_some() || !probe.has_ended {
                 *last_write = probe.began;
             }
-            let is_wrong = probe.ready && probe.began - *last_write > PROMISE;
+            if !probe.ready {
+                *last_unready = probe.began;
+            }
             assert!(
-                !is_wrong,
+                probe.began - *last_write <= PROMISE || probe.began - *last_unready <= WRITE_TIME,
                 "ready without writes: {probe:?}\n{}",
                 self.chart()
             );
@@ -303,8 +309,7 @@ fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
         world.machines[&late].disk.set_hung(false);
     }
     let repaired = world.sim.elapsed();
-    // The last write of a steady time may take 10 s.
-    let end = repaired + PROMISE + Duration::from_secs(STEADY_SECONDS as u64 + 10);
+    let end = repaired + PROMISE + Duration::from_secs(STEADY_SECONDS as u64) + WRITE_TIME;
     while observer.serves_from(repaired, scenario).is_none() && world.sim.elapsed() < end {
         observer.observe(world, ELECTION);
     }
