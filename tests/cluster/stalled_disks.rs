@@ -269,7 +269,7 @@ fn a_leader_without_room_for_a_snapshot_names_the_member_that_waits() {
     let is_purged = |response: &Response| response.json()["last_purged"].as_u64() > Some(20);
     until(|| get(address, "/status"), is_purged);
     // No member has room, so the leader stays.
-    let other = cluster.others(leader)[1];
+    let other = cluster.others(leader)[0];
     for id in [other, leader] {
         cluster.disk(id).leave_free(NEARLY_FULL);
     }
