@@ -14,7 +14,7 @@
 //!
 //! ```text
 //! ASPEN_TEST_SEED=N cargo test --test simulation lasting_faults -- --nocapture
-//! ASPEN_TEST_EXHAUSTIVE=1                   500 seeds
+//! ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test simulation lasting_faults    500 seeds
 //! ```
 
 use std::collections::BTreeMap;
