@@ -14,13 +14,13 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::survey;
+use super::survey::{self, matched};
 use crate::format::wire::peer::{Answer, Call, Refusal};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
 use crate::raft::network::LocalNode;
 use crate::raft::store::state_machine::Raft;
-use crate::raft::types::{RaftLogId, Types, to_log_id};
+use crate::raft::types::{Types, to_log_id};
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. An election normally takes less than two timeouts.
@@ -57,11 +57,6 @@ pub(super) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<()
         Some(_) => Ok(()),
         None => Err(Refusal::NoMember(format!("there is no member {id}"))),
     }
-}
-
-/// The last entry that member `id` is known to have; only the leader knows it.
-pub(crate) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
-    *metrics.replication.as_ref()?.get(&id)?
 }
 
 /// Whether this node leads, and has applied an entry of its own term.
@@ -112,13 +107,6 @@ pub(crate) fn known_leader(
 /// How long a transfer may take.
 fn transfer_time(election_timeout: Duration) -> Duration {
     (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
-}
-
-/// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
-/// does not lead.
-pub(crate) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
-    let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
-    heard.map(|at| at.elapsed())
 }
 
 /// Whether a member counts as reachable after this `silence`; false if it has never answered.

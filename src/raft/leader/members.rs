@@ -18,10 +18,8 @@ use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::leadership_transfer::{
-    self, is_established_leader, leader_metrics, matched, require_member,
-};
-use super::survey;
+use super::leadership_transfer::{self, is_established_leader, leader_metrics, require_member};
+use super::survey::{self, matched};
 use crate::format::wire::peer::{MemberState, Refusal};
 use crate::raft::Member;
 use crate::raft::context::Context;
@@ -86,7 +84,7 @@ pub(crate) fn member_states(metrics: &ConsensusMetrics) -> Vec<MemberState> {
             let matched = matched(metrics, *id)?;
             Some(metrics.last_log_index?.saturating_sub(matched.index()))
         };
-        let silence = leadership_transfer::silence(metrics, *id);
+        let silence = survey::silence(metrics, *id);
         MemberState {
             id: *id,
             address: node.addr.clone(),

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{LogIdOptionExt as _, RaftMetrics};
+use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
 use tonic::Code;
 
-use super::leadership_transfer::{matched, silence};
 use super::progress::{Peer, Progress};
 use crate::format::wire::peer::{Answer, Call, encode};
 use crate::format::wire::report::{Report, Room};
 use crate::raft::context::Context;
 use crate::raft::network::{Link, PeerError, grpc};
 use crate::raft::timing::stall_timeout;
-use crate::raft::types::Types;
+use crate::raft::types::{RaftLogId, Types};
 
 /// What this node knows now, with the reports that it got last.
 pub(crate) fn progress(context: &Context) -> Progress {
@@ -41,6 +40,18 @@ pub(crate) fn progress(context: &Context) -> Progress {
         cannot_replicate: context.peers.replication_stall().is_some(),
         others: others.collect(),
     }
+}
+
+/// The last entry that member `id` is known to have; only the leader knows it.
+pub(crate) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
+    *metrics.replication.as_ref()?.get(&id)?
+}
+
+/// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
+/// does not lead.
+pub(crate) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
+    let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+    heard.map(|at| at.elapsed())
 }
 
 fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {

@@ -11,7 +11,7 @@ use crate::format::wire::api::corruption::Integrity;
 use crate::fs::names::DataDir;
 use crate::raft::Member;
 use crate::raft::client::feature_level;
-use crate::raft::leader::{leadership_transfer, members};
+use crate::raft::leader::{leadership_transfer, members, survey};
 use crate::raft::start::force_new_cluster::RecoveryRecord;
 use crate::raft::types::{Types, addresses, to_log_id};
 use crate::storage::Sizes;
@@ -154,7 +154,7 @@ impl Node {
     /// The last entry that member `id` is known to have. Only the leader knows it.
     pub(crate) fn last_replicated(&self, id: u64) -> Option<LogId> {
         let metrics = self.0.context.raft.metrics();
-        let matched = leadership_transfer::matched(&metrics.borrow_watched(), id);
+        let matched = survey::matched(&metrics.borrow_watched(), id);
         matched.as_ref().map(to_log_id)
     }
 
