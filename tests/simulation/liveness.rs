@@ -335,7 +335,7 @@ fn raise_feature_level(world: &mut World) {
 
 #[test]
 fn a_quorum_serves_beside_random_lasting_faults() {
-    const NAME: &str = "a_quorum_serves_beside_random_lasting_faults";
+    const NAME: &str = "liveness::a_quorum_serves_beside_random_lasting_faults";
     let Some(seed) = crate::only_seed() else {
         return crate::run_seeds(NAME, times(4, 500).into());
     };
