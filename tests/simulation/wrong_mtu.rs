@@ -116,13 +116,31 @@ fn leadership_comes_to_rest_if_all_links_are_bad() {
 }
 
 #[test]
-fn a_stalled_node_leads_again_if_the_others_elect_nobody() {
+fn a_stalled_leader_stays_if_the_others_do_not_reach_each_other() {
     on_nodes(3, |world, leader, followers| {
         let first_term = term(world, leader);
         world
             .sim
             .partition(address(followers[0]), address(followers[1]));
         stall(world, leader);
+        world.pass(2 * TAKEOVER);
+        assert!(reports_stall(world, leader));
+        assert_eq!(term(world, leader), first_term);
+    });
+}
+
+#[test]
+fn a_stalled_node_leads_again_if_the_others_elect_nobody() {
+    on_nodes(3, |world, leader, followers| {
+        let first_term = term(world, leader);
+        stall(world, leader);
+        world.until("the leader never stops its heartbeats", |world| {
+            let status = world.machines[&leader].node().unwrap().status();
+            status.quorum_age_ms > Some(350)
+        });
+        world
+            .sim
+            .partition(address(followers[0]), address(followers[1]));
         world.until("the cluster stays without a leader", |world| {
             term(world, leader) > first_term && world.leader() == Some(leader)
         });
