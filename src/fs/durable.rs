@@ -76,6 +76,10 @@ impl DurableError {
         }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The operating system's reason.
     #[must_use]
     pub fn io(&self) -> &io::Error {

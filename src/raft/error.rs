@@ -1,9 +1,11 @@
 //! Why consensus does not answer a request, or does not carry out a command.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::storage::StorageError;
-use crate::telemetry::{Chain, events};
+use crate::telemetry::Chain;
+use crate::telemetry::storage_failure::{self, Operation};
 
 /// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -80,18 +82,39 @@ pub enum CommandError {
 /// Logs why the state machine failed, and returns the error for the client. A closed state machine
 /// is not logged: it only means that the node stops. Nor is one that migrates. Corruption is logged
 /// once, by its owner.
-pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
+pub(super) fn report_storage_failure(
+    operation: Operation,
+    data_dir: &Path,
+    error: StorageError,
+) -> RequestError {
     if matches!(error, StorageError::Closed) {
         return RequestError::Stopping;
     }
     if matches!(error, StorageError::Migrating) || error.corruption().is_some() {
         return RequestError::Storage(Arc::new(error));
     }
-    tracing::error!(
-        target: "aspen::raft::reads",
-        MESSAGE_ID = events::STORAGE_FAILED,
-        "The state machine failed: {}",
-        Chain(&error)
-    );
+    let path = error.path().unwrap_or(data_dir);
+    storage_failure::report(operation, path, &Chain(&error));
     RequestError::Storage(Arc::new(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::tests::json_of;
+
+    #[test]
+    fn a_failure_names_the_file_of_its_error_or_else_the_data_directory() {
+        let file = "/data/state-machine.db";
+        for (error, path) in [
+            (StorageError::Replaced(file.into()), file),
+            (StorageError::Diverged, "/data"),
+        ] {
+            let logged = json_of(|| {
+                report_storage_failure(Operation::Scrub, Path::new("/data"), error);
+            });
+            assert_eq!(logged[0]["fields"]["ASPEN_OPERATION"], "scrub");
+            assert_eq!(logged[0]["fields"]["ASPEN_PATH"], path);
+        }
+    }
 }

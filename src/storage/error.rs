@@ -199,6 +199,38 @@ impl StorageError {
         }
     }
 
+    /// The file or directory that the error is about, if it names one.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Sqlite { path, .. }
+            | Self::Locked { path, .. }
+            | Self::Pinned { path, .. }
+            | Self::OpenRedb { path, .. }
+            | Self::NoTable { path, .. }
+            | Self::Redb { path, .. }
+            | Self::Replaced(path)
+            | Self::Overwritten(path)
+            | Self::Mounted(path)
+            | Self::File { path, .. }
+            | Self::NoRoom { dir: path, .. }
+            | Self::Copy(
+                TargetError::Sqlite { path, .. }
+                | TargetError::Redb { path, .. }
+                | TargetError::Damaged { path, .. },
+            ) => Some(path),
+            Self::Open(error) | Self::Copy(TargetError::Open(error)) => Some(error.path()),
+            Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.path()),
+            Self::Source(error) | Self::Copy(TargetError::Source(error)) => error.path(),
+            Self::Copy(_)
+            | Self::ForeignSnapshot { .. }
+            | Self::Record(_)
+            | Self::Closed
+            | Self::Behind(_)
+            | Self::Migrating
+            | Self::Diverged => None,
+        }
+    }
+
     /// The resource that was used up, for an error that [`is_full`](Self::is_full).
     #[must_use]
     pub fn exhausted(&self) -> Exhausted {

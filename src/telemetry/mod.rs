@@ -17,6 +17,7 @@ mod journal;
 mod queue;
 pub(crate) mod rate_limit;
 pub mod recent_events;
+pub(crate) mod storage_failure;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};

@@ -46,6 +46,18 @@ pub(crate) fn text_of(filter: &str, emit: impl FnOnce()) -> Vec<String> {
     untimed(&captured(filter, false, emit))
 }
 
+/// What JSON output shows of the events that `emit` emits.
+pub(crate) fn json_of(emit: impl FnOnce()) -> Vec<serde_json::Value> {
+    let kept = Buffer::default();
+    let writer = kept.clone();
+    let main = json_output(move || writer.clone());
+    let (subscriber, _handle) = assemble(log_filter::parse("info").unwrap(), main, None).unwrap();
+    tracing::subscriber::with_default(subscriber, emit);
+    let text = kept.text();
+    let objects = text.lines().map(|line| serde_json::from_str(line).unwrap());
+    objects.collect()
+}
+
 fn untimed(text: &str) -> Vec<String> {
     let after_time = |line: &str| line.split_once("Z ").unwrap().1.to_owned();
     text.lines().map(after_time).collect()
@@ -84,19 +96,10 @@ fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
 
 #[test]
 fn json_is_one_object_a_line_with_every_field() {
-    let kept = Buffer::default();
-    let writer = kept.clone();
-    let main = json_output(move || writer.clone());
-    let (subscriber, _handle) = assemble(log_filter::parse("info").unwrap(), main, None).unwrap();
-    tracing::subscriber::with_default(subscriber, || {
+    let objects = json_of(|| {
         events::storage_initialized("sqlite");
         tracing::info!(target: "aspen", ASPEN_KEYS = 7_u64, "two\nlines");
     });
-    let text = kept.text();
-    let objects: Vec<serde_json::Value> = text
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
     assert_eq!(objects.len(), 2);
     assert_eq!(objects[0]["level"], "INFO");
     assert_eq!(objects[0]["target"], "aspen::raft");

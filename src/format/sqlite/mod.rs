@@ -246,6 +246,18 @@ pub(crate) fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
 }
 
 impl OpenError {
+    /// The database.
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::File { path, .. }
+            | Self::Empty(path)
+            | Self::Sqlite { path, .. }
+            | Self::MismatchedWal { path, .. }
+            | Self::NoTable { path, .. }
+            | Self::Foreign { path, .. } => path,
+        }
+    }
+
     /// Adds the file to a SQLite error.
     pub(crate) fn sqlite(path: &Path) -> impl Fn(rusqlite::Error) -> Self + Copy {
         move |source| Self::Sqlite {

@@ -17,6 +17,7 @@ use crate::raft::error::report_storage_failure;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, KeyAt, RequestError};
 use crate::storage::{Query, QueryResult, StateMachine, StorageError, without_row_check};
+use crate::telemetry::storage_failure::Operation;
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
@@ -188,7 +189,8 @@ async fn respond(store: &Store, waiting: Vec<PendingRead>) {
             }
             Err(error) => {
                 keys.drain(..asked);
-                let error = report_storage_failure(error);
+                let data_dir = store.condition.health.data_dir();
+                let error = report_storage_failure(Operation::Read, data_dir, error);
                 for response in responses.drain(..asked) {
                     let _ = response.send(Err(error.clone()));
                 }

@@ -1,5 +1,6 @@
 //! Runs scrubs, one at a time and paced, and keeps the result of the last one.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,6 +25,7 @@ const PERCENT: u8 = 50;
 pub(crate) struct Scrubber {
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) corruption: Arc<CorruptionState>,
+    pub(crate) data_dir: PathBuf,
     log: Log,
     /// Held during a scrub.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
@@ -40,6 +42,7 @@ impl Scrubber {
     pub(crate) fn load(
         machine: &Arc<dyn StateMachine>,
         corruption: &Arc<CorruptionState>,
+        data_dir: &Path,
         log: &Log,
     ) -> Result<Self, LogError> {
         let last = log.meta(LAST_SCRUB)?;
@@ -53,6 +56,7 @@ impl Scrubber {
             age_at_start: Duration::from_secs(age),
             machine: Arc::clone(machine),
             corruption: Arc::clone(corruption),
+            data_dir: data_dir.to_owned(),
             log: log.clone(),
             ended: Mutex::default(),
             turn: Arc::default(),

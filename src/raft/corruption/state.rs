@@ -9,6 +9,7 @@
 //!
 //! The cause is recorded in the Raft log, because the corrupt file may take no write.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -26,6 +27,7 @@ use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
 use crate::storage::log::{Log, LogError};
 use crate::telemetry::events;
+use crate::telemetry::storage_failure::{self, Operation};
 
 /// Key of the last applied index of a single node that could not apply the next entry, in the log's
 /// metadata table: 8 bytes, little-endian. It has confirmed no later write.
@@ -115,15 +117,10 @@ impl CorruptionState {
         true
     }
 
-    /// The disk has failed an access, and the next attempt has succeeded.
-    pub(crate) fn note_passed(&self, cause: &str) {
+    /// The disk has failed an access to `path`, and the next attempt has succeeded.
+    pub(crate) fn note_passed(&self, path: &Path, cause: &str) {
         self.change_history(|history| history.disk_errors += 1);
-        tracing::warn!(
-            target: "aspen::raft::damage",
-            MESSAGE_ID = events::STORAGE_FAILED,
-            "The disk has failed an access to the state machine ({cause}), and works again. Check \
-             it (journalctl -k)"
-        );
+        storage_failure::report(Operation::Access, path, &cause);
     }
 
     pub(crate) fn found(&self, cause: String) {

@@ -165,14 +165,15 @@ impl ApplyCondition {
     ) -> Result<T, StorageError> {
         let mut result = work();
         for pause in RETRY_PAUSES {
-            let Some(Fault::MayPass(cause)) = result.as_ref().err().and_then(StorageError::fault)
-            else {
+            let Err(failed) = &result else { break };
+            let Some(Fault::MayPass(cause)) = failed.fault() else {
                 break;
             };
+            let path = failed.path().unwrap_or(self.health.data_dir()).to_owned();
             std::thread::sleep(pause);
             result = match work() {
                 Ok(done) => {
-                    self.corruption.note_passed(&cause);
+                    self.corruption.note_passed(&path, &cause);
                     Ok(done)
                 }
                 // The fault was a failed sync, after which a backend refuses all work.

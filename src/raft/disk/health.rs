@@ -90,6 +90,10 @@ impl HealthChannel {
         }
     }
 
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub(crate) fn now(&self) -> DiskHealth {
         self.health.borrow().clone()
     }

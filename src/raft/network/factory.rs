@@ -27,6 +27,7 @@ use crate::raft::store::state_machine::{RaftSnapshot, SnapshotData};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::storage::StorageError;
 use crate::telemetry::events;
+use crate::telemetry::storage_failure::Operation;
 
 /// The pause after a snapshot has found no room: openraft would ask for the next one at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
@@ -124,7 +125,8 @@ impl Peer {
     /// Reports why no snapshot could be made for this peer.
     async fn snapshot_failed(&self, error: StorageError) -> StreamingError<Types> {
         if !error.is_full() {
-            let error = report_storage_failure(error);
+            let data_dir = self.snapshot_files.data_dir();
+            let error = report_storage_failure(Operation::Snapshot, data_dir, error);
             return StreamingError::Unreachable(Unreachable::new(&error));
         }
         let id = self.id;

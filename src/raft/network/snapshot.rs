@@ -51,6 +51,7 @@ use crate::os::blocking_pool::blocking;
 use crate::raft::store::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
 use crate::storage::{self, Applied, StateMachine, StorageError};
+use crate::telemetry::storage_failure::{self, Operation};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// How long a transfer may make no progress before it is given up. openraft then begins a new one.
@@ -140,10 +141,7 @@ impl Receiver {
             storage::discard_snapshot(&path)
         });
         if let Ok(Err(error)) = removed.await {
-            tracing::warn!(
-                target: "aspen::raft::network::snapshot",
-                MESSAGE_ID = events::STORAGE_FAILED, "{}", Chain(&error)
-            );
+            storage_failure::report(Operation::SnapshotRemoval, error.path(), &Chain(&error));
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{CommandError, Leadership, MemberReport, Members, RequestError};
 use crate::storage::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
+use crate::telemetry::storage_failure::Operation;
 
 /// The maximum number of pairs that a dry run reads at a time.
 const PAGE_PAIRS: usize = 1000;
@@ -211,7 +212,7 @@ impl Node {
             return Ok(None);
         }
         let dir = DataDir::new(self.0.context.space.dir());
-        let dry_run = self.run_on(&OPERATORS, move |machine| {
+        let dry_run = self.run_on(&OPERATORS, Operation::MigrationCheck, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
             let planned = PlannedWrites {
                 target: &sqlite,

@@ -11,6 +11,7 @@ use crate::os::blocking_pool::READS;
 use crate::raft::RequestError;
 use crate::raft::timing::REQUEST_TIME;
 use crate::storage::StateMachine;
+use crate::telemetry::storage_failure::Operation;
 
 #[derive(Default)]
 struct Keys {
@@ -44,7 +45,7 @@ impl Node {
                 .chunks(1)
                 .try_for_each(|key| machine.get(key).map(drop))
         };
-        let checked = timeout(REQUEST_TIME, self.run_on(&READS, read)).await;
+        let checked = timeout(REQUEST_TIME, self.run_on(&READS, Operation::Read, read)).await;
         checked.unwrap_or(Err(RequestError::Timeout))
     }
 }

@@ -10,6 +10,7 @@ use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
 use crate::raft::{CommandError, Consistency, RequestError, ServeError};
 use crate::storage::{self, StorageError};
+use crate::telemetry::storage_failure::Operation;
 use crate::telemetry::{events, milliseconds};
 
 impl Node {
@@ -34,7 +35,7 @@ impl Node {
                 CommandError::Refused(format!("a compaction would lose {found}; {cure}")),
             ),
             Err(error @ StorageError::Behind(_)) => Err(CommandError::NotYet(error.to_string())),
-            Err(error) => Err(self.storage_failed(error).into()),
+            Err(error) => Err(self.storage_failed(Operation::Compaction, error).into()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, blocking_step, request_error};
+use super::{Node, blocking_step};
 use crate::format::wire::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::fs::names::DataDir;
 use crate::raft::corruption::actions::accept;
@@ -10,6 +10,7 @@ use crate::raft::corruption::actions::forwarded_read::{self, ReadTarget};
 use crate::raft::corruption::backup_reach::BackupReach;
 use crate::raft::corruption::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::error::report_storage_failure;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
@@ -17,6 +18,7 @@ use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::{CommandError, Consistency, Corruption, RequestError, ServeError};
 use crate::storage::log::LogError;
 use crate::storage::{QueryResult, StateMachine, StorageError};
+use crate::telemetry::storage_failure::Operation;
 
 /// Reads what earlier starts have recorded about corruption, scrubs and backups.
 pub(super) async fn load(
@@ -37,7 +39,7 @@ pub(super) async fn load(
         if let Some(cause) = found {
             corruption.found(cause);
         }
-        let scrubber = Scrubber::load(&state_machine, &corruption, &log)?;
+        let scrubber = Scrubber::load(&state_machine, &corruption, dir.path(), &log)?;
         let comparison = ComparisonState::new(Digests::new(scrubber));
         Ok((comparison, backups))
     })
@@ -97,7 +99,7 @@ impl Node {
         let context = &self.0.context;
         let here = self.if_servable(consistency, async {
             let read = target.clone().read_after_row_check(context).await;
-            read.map_err(request_error)
+            read.map_err(|error| self.request_error(Operation::Read, error))
         });
         let read = tokio::select! {
             // The check must begin, however soon a member answers.
@@ -144,9 +146,17 @@ impl Node {
         Ok(result?)
     }
 
-    pub(super) fn storage_failed(&self, error: StorageError) -> RequestError {
+    pub(super) fn storage_failed(&self, operation: Operation, error: StorageError) -> RequestError {
         self.0.context.condition.corruption.note(&error);
-        request_error(error)
+        self.request_error(operation, error)
+    }
+
+    pub(super) fn request_error(&self, operation: Operation, error: StorageError) -> RequestError {
+        match error {
+            full if full.is_full() => RequestError::DiskFull(full.to_string()),
+            StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
+            error => report_storage_failure(operation, self.0.context.space.dir(), error),
+        }
     }
 
     /// The corruption that a read of the Raft log has met, if any.
@@ -182,7 +192,9 @@ impl Node {
     async fn scrub_once(&self, accept: bool) -> Result<Scrubbed, RequestError> {
         let digests = self.0.service.comparison.digests();
         match digests.scrub(accept).await {
-            Err(error) if error.corruption().is_none() => Err(request_error(error)),
+            Err(error) if error.corruption().is_none() => {
+                Err(self.request_error(Operation::Scrub, error))
+            }
             _ => digests.scrubber.last().ok_or(RequestError::Stopping),
         }
     }

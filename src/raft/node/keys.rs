@@ -9,6 +9,7 @@ use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, ServeError};
 use crate::storage::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
+use crate::telemetry::storage_failure::Operation;
 
 /// A count reads so many keys or bytes at a time, which takes a few milliseconds.
 const COUNTED_KEYS: usize = 10_000;
@@ -129,7 +130,7 @@ impl Node {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
                 self.0.client.confirm_shared(confirmation).await?;
             }
-            self.run_on(&SCANS, move |machine| {
+            self.run_on(&SCANS, Operation::Read, move |machine| {
                 without_row_check(|| scan(machine, &range))
             })
             .await

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Node, request_error};
+use super::Node;
 use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
 use crate::os::blocking_pool::blocking;
@@ -28,7 +28,7 @@ impl Node {
 
     pub(super) fn require_switched(&self) -> Result<(), RequestError> {
         match self.is_migrating() {
-            true => Err(request_error(StorageError::Migrating)),
+            true => Err(RequestError::Storage(StorageError::Migrating.into())),
             false => Ok(()),
         }
     }

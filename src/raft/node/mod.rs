@@ -32,7 +32,6 @@ use super::disk::health::HealthChannel;
 use super::disk::usage::DiskUsageReader;
 use super::disk::vote_durability::Votes;
 use super::disk::write_gate::WriteGate;
-use super::error::report_storage_failure;
 use super::identity::records;
 use super::leader::leadership_transfer::is_leader;
 use super::leader::vote_lease::VoteLease;
@@ -68,6 +67,7 @@ use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
 use crate::storage::disk_reserve::Space;
 use crate::storage::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;
+use crate::telemetry::storage_failure::Operation;
 
 /// How often a node checks whether consensus has failed.
 const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -206,8 +206,10 @@ impl Node {
     /// # Errors
     /// When a reader blocks the checkpoint, the disk is full, or the state machine fails.
     pub async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
-        self.run_on(&OPERATORS, |machine| machine.checkpoint())
-            .await
+        self.run_on(&OPERATORS, Operation::Checkpoint, |machine| {
+            machine.checkpoint()
+        })
+        .await
     }
 
     /// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that
@@ -249,7 +251,7 @@ impl Node {
         }
         self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
-        let copy = copy.map_err(request_error)?;
+        let copy = copy.map_err(|error| self.request_error(Operation::Backup, error))?;
         let index = copy.applied.last_applied.map(|id| id.index);
         self.0.backup_reach.note_made(index);
         Ok(BackupFile {
@@ -265,7 +267,7 @@ impl Node {
     /// When the state machine fails.
     pub async fn digest(&self) -> Result<StateDigests, RequestError> {
         let computed = self.0.service.comparison.digests().compute_now().await;
-        computed.map_err(request_error)
+        computed.map_err(|error| self.request_error(Operation::Digest, error))
     }
 
     /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
@@ -276,7 +278,8 @@ impl Node {
     pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
         let digests = self.0.service.comparison.digests();
         let computed = digests.compute_at(index, |_| WholeRead::Digest).await;
-        Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
+        let computed = computed.map_err(|error| self.request_error(Operation::Digest, error))?;
+        Ok(computed.map(|(digests, _)| digests))
     }
 
     /// Checks that this node can serve linearizable reads and writes now, however slowly.
@@ -373,13 +376,14 @@ impl Node {
     async fn run_on<T: Send + 'static>(
         &self,
         lane: &'static Lane,
+        operation: Operation,
         work: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, RequestError> {
         let machine = Arc::clone(&self.0.context.state_machine);
         lane.run(move || work(machine.as_ref()))
             .await
             .map_err(|_| RequestError::Stopping)?
-            .map_err(|error| self.storage_failed(error))
+            .map_err(|error| self.storage_failed(operation, error))
     }
 }
 
@@ -505,12 +509,4 @@ async fn open(
         Ok(opened)
     })
     .await
-}
-
-fn request_error(error: StorageError) -> RequestError {
-    match error {
-        full if full.is_full() => RequestError::DiskFull(full.to_string()),
-        StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
-        error => report_storage_failure(error),
-    }
 }

@@ -34,7 +34,8 @@ use crate::raft::types::{
     RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
 use crate::storage::log::{Done, Log};
-use crate::telemetry::{Chain, events};
+use crate::telemetry::Chain;
+use crate::telemetry::storage_failure::{self, Operation};
 
 /// The maximum size of the entries in one message to a peer, unless it has only one. A link of 2 Mbit/s
 /// carries it in a second, and it fits the smallest disk reserve: a follower takes a message whole.
@@ -278,14 +279,10 @@ impl RaftLogStorage<Types> for LogStore {
                  durably; nothing was purged"
             )));
         }
-        let report_failure = |result: io::Result<()>| {
+        let path = self.log.path().to_owned();
+        let report_failure = move |result: io::Result<()>| {
             if let Err(error) = result {
-                tracing::error!(
-                    target: "aspen::raft::log_storage",
-                    MESSAGE_ID = events::STORAGE_FAILED,
-                    "The Raft log could not be purged: {}",
-                    Chain(&error)
-                );
+                storage_failure::report(Operation::Purge, &path, &Chain(&error));
             }
         };
         self.log.purge(to_log_id(&upto), Box::new(report_failure));

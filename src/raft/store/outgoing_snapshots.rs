@@ -85,6 +85,10 @@ impl SnapshotFiles {
         }
     }
 
+    pub(crate) fn data_dir(&self) -> &Path {
+        self.condition.health.data_dir()
+    }
+
     pub(crate) fn is_compacting(&self) -> bool {
         self.compactions.available_permits() == 0
     }

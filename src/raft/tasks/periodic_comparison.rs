@@ -30,6 +30,7 @@ use crate::raft::leader::leadership_transfer::is_leader;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::types::addresses;
 use crate::storage::StorageError;
+use crate::telemetry::storage_failure::{self, Operation};
 use crate::telemetry::{Chain, counters, events};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
@@ -316,12 +317,8 @@ impl ComparisonState {
                     (DigestReply::NotThere, Duration::ZERO)
                 }
                 Err(error) => {
-                    tracing::error!(
-                        target: "aspen::raft::periodic_comparison",
-                        MESSAGE_ID = events::STORAGE_FAILED,
-                        "Cannot read this node's data to compare it with other members: {}",
-                        Chain(&error)
-                    );
+                    let path = error.path().unwrap_or(&digests.scrubber.data_dir);
+                    storage_failure::report(Operation::Comparison, path, &Chain(&error));
                     (DigestReply::NotThere, Duration::ZERO)
                 }
             };

@@ -174,6 +174,10 @@ impl Log {
         }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.queue().file.path
+    }
+
     /// The bounds of the log, with all queued operations included.
     #[must_use]
     pub fn bounds(&self) -> Bounds {

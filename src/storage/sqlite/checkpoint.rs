@@ -197,7 +197,7 @@ impl SharedDatabase {
         let round = |paced| {
             let pass = checkpoint(PASSIVE)?;
             self.write_in_pieces(&checkpointer.database, paced);
-            self.sync(&checkpointer.database, &self.path);
+            Self::sync(&checkpointer.database, &self.path);
             Ok::<_, StorageError>(pass)
         };
         let paced = priority == Priority::Paced;
@@ -360,7 +360,7 @@ impl SharedDatabase {
         for at in (0..PIECES).map(|n| n * piece).take_while(|at| *at < length) {
             let began = Instant::now();
             if let Err(error) = durable::write_back_and_wait(database, at, piece) {
-                self.end_after_failed_sync(&error);
+                Self::end_after_failed_sync(&self.path, &error);
             }
             let took = began.elapsed();
             if paced && took > EMPTY_PIECE_TIME && !self.wal_monitor.stopped() {

@@ -66,7 +66,8 @@ use crate::os::exit::Exit;
 use crate::os::panics::assert_invariant;
 use crate::os::threads;
 use crate::statefile::reader::Metadata;
-use crate::telemetry::{self, Chain, events};
+use crate::telemetry::storage_failure::{self, Operation};
+use crate::telemetry::{self, Chain};
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
 /// multiple of the checkpoint threshold: 192 MiB at most. The pause grows to [`LONGEST_PAUSE`]
@@ -221,15 +222,15 @@ impl SharedDatabase {
     /// The error for a failed checkpoint. If a sync has failed, ends the process instead.
     fn checkpoint_failed(&self, error: rusqlite::Error) -> StorageError {
         if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_FSYNC) {
-            self.end_after_failed_sync(&error);
+            Self::end_after_failed_sync(&self.path, &error);
         }
         self.failed("checkpoint", error)
     }
 
     /// Syncs one of SQLite's files. If that fails, the process ends.
-    fn sync(&self, file: &File, path: &Path) {
+    fn sync(file: &File, path: &Path) {
         let synced = durable::fsync(file, path);
-        synced.unwrap_or_else(|error| self.end_after_failed_sync(&error));
+        synced.unwrap_or_else(|error| Self::end_after_failed_sync(path, &error));
     }
 
     /// Ends the process after a failed sync of the write-ahead log, or of the pages that a
@@ -240,14 +241,8 @@ impl SharedDatabase {
     /// Later SQLite would overwrite the write-ahead log, which has the only good copy. If the
     /// process ends now, that file stays, and the first checkpoint after the next start copies all
     /// of it.
-    fn end_after_failed_sync(&self, error: &(dyn std::error::Error + 'static)) -> ! {
-        tracing::error!(
-            target: "aspen::storage::sqlite",
-            MESSAGE_ID = events::STORAGE_FAILED,
-            "A sync of {} failed. The node ends, and its next start copies the write-ahead log again: {}",
-            self.path.display(),
-            Chain(error)
-        );
+    fn end_after_failed_sync(path: &Path, error: &(dyn std::error::Error + 'static)) -> ! {
+        storage_failure::report(Operation::Sync, path, &Chain(error));
         telemetry::flush();
         threads::end_process(Exit::Io)
     }
@@ -374,7 +369,7 @@ impl backend::BackendFile for SqliteBackend {
         let last = database.applied.read().last_applied;
         let [log, ..] = names::sqlite_companions(&database.path);
         match durable::open(&log) {
-            Ok(file) => database.sync(&file, &log),
+            Ok(file) => SharedDatabase::sync(&file, &log),
             // Closed, or exchanged for a snapshot: all data is in the database.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(source) => return Err(StorageError::File { path: log, source }),

@@ -13,6 +13,7 @@ use crate::os::blocking_pool::OPERATORS;
 use crate::raft::error::report_storage_failure;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::tasks::periodic_comparison::FIRST_DELAY;
+use crate::telemetry::storage_failure::Operation;
 
 /// How often the node looks whether a scrub is due. A snapshot from an older release, for example,
 /// leaves a file without a checksum.
@@ -90,7 +91,7 @@ async fn run(digests: &Digests, interval: Duration) {
         {
             // A full disk and a lock have their own messages.
             if !error.is_full() && error.locked().is_none() {
-                report_storage_failure(error);
+                report_storage_failure(Operation::Scrub, &scrubber.data_dir, error);
             }
             sleep(RETRY_PAUSE).await;
         }
