@@ -84,6 +84,14 @@ pub(crate) struct Limits {
     digests: Arc<Semaphore>,
 }
 
+/// Whether a route's requests are refused under overload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shedding {
+    Applies,
+    /// Served even under overload: monitoring matters most when the node is busy.
+    Exempt,
+}
+
 /// A request that is under way; counted until dropped.
 pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 

@@ -13,6 +13,7 @@ use axum::routing::MethodRouter;
 use crate::format::wire::api::watch;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
+use crate::http::messages::limits::Shedding;
 use crate::http::request_metrics::{Series, method_index};
 use crate::http::routes::legacy::error::refusal_for;
 
@@ -20,9 +21,7 @@ use crate::http::routes::legacy::error::refusal_for;
 struct Admission {
     app: AppState,
     series: Series,
-    /// Whether the route is served even under overload: monitoring matters most when the node is
-    /// busy.
-    overload_exempt: bool,
+    shedding: Shedding,
 }
 
 /// Adds admission control to all methods of a route, including those that the route answers with
@@ -31,12 +30,12 @@ pub(crate) fn wrap(
     methods: MethodRouter<AppState>,
     app: &AppState,
     template: &str,
-    overload_exempt: bool,
+    shedding: Shedding,
 ) -> MethodRouter<AppState> {
     let admission = Arc::new(Admission {
         app: app.clone(),
         series: app.metrics().route(template),
-        overload_exempt,
+        shedding,
     });
     methods.layer(middleware::from_fn_with_state(admission, admit))
 }
@@ -48,9 +47,10 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     let (in_flight, too_many) = admission.app.limits().enter();
     // Watchers have their own limit, and must not use up this one.
     let _in_flight = (request.uri().path() != watch::PATH).then_some(in_flight);
-    let response = match too_many && !admission.overload_exempt {
-        false => next.run(request).await,
-        true => refusal_for(request.uri().path(), ApiError::overloaded()),
+    let response = if too_many && admission.shedding == Shedding::Applies {
+        refusal_for(request.uri().path(), ApiError::overloaded())
+    } else {
+        next.run(request).await
     };
     admission
         .series

@@ -28,6 +28,7 @@ use utoipa_axum::routes;
 use self::legacy::error::refusal_for;
 use super::app_state::AppState;
 use super::messages::error::{ApiError, Code};
+use super::messages::limits::Shedding;
 use super::middleware::load_shedding;
 
 /// The value of the metrics' label `route` for requests that match no route.
@@ -36,48 +37,60 @@ const NO_ROUTE: &str = "none";
 /// All routes, including `/openapi.json`, which describes them. The router checks no token:
 /// the listener calls `request_guard` before it.
 pub(super) fn router(app: AppState) -> Router {
-    let route = |methods, overload_exempt| with_admission(methods, &app, overload_exempt);
+    let route = |methods, shedding| with_admission(methods, &app, shedding);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
-        .routes(route(routes!(status_page::page), true))
-        .routes(route(routes!(health::health), true))
-        .routes(route(routes!(health::livez), true))
-        .routes(route(routes!(health::readyz), true))
-        .routes(route(routes!(metrics::metrics), true))
-        .routes(route(routes!(status::status), true))
-        .routes(route(routes!(openapi::document), false))
+        .routes(route(routes!(status_page::page), Shedding::Exempt))
+        .routes(route(routes!(health::health), Shedding::Exempt))
+        .routes(route(routes!(health::livez), Shedding::Exempt))
+        .routes(route(routes!(health::readyz), Shedding::Exempt))
+        .routes(route(routes!(metrics::metrics), Shedding::Exempt))
+        .routes(route(routes!(status::status), Shedding::Exempt))
+        .routes(route(routes!(openapi::document), Shedding::Applies))
         .routes(route(
             routes!(kv::get, kv::post, kv::put, kv::delete),
-            false,
+            Shedding::Applies,
         ))
         .routes(route(
             routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
-            false,
+            Shedding::Applies,
         ))
-        .routes(route(routes!(raw::get, raw::put, raw::delete), false))
-        .routes(route(routes!(keys_and_count::list_keys), false))
-        .routes(route(routes!(keys_and_count::count_keys), false))
-        .routes(route(routes!(watch::watch), true))
-        .routes(route(routes!(admin::shutdown), true))
-        .routes(route(routes!(admin::checkpoint), false))
-        .routes(route(routes!(admin::compact::compact), false))
-        .routes(route(routes!(admin::scrub::scrub), false))
-        .routes(route(routes!(admin::snapshot), false))
-        .routes(route(routes!(admin::transfer_leadership::transfer), false))
+        .routes(route(
+            routes!(raw::get, raw::put, raw::delete),
+            Shedding::Applies,
+        ))
+        .routes(route(routes!(keys_and_count::list_keys), Shedding::Applies))
+        .routes(route(
+            routes!(keys_and_count::count_keys),
+            Shedding::Applies,
+        ))
+        .routes(route(routes!(watch::watch), Shedding::Exempt))
+        .routes(route(routes!(admin::shutdown), Shedding::Exempt))
+        .routes(route(routes!(admin::checkpoint), Shedding::Applies))
+        .routes(route(routes!(admin::compact::compact), Shedding::Applies))
+        .routes(route(routes!(admin::scrub::scrub), Shedding::Applies))
+        .routes(route(routes!(admin::snapshot), Shedding::Applies))
+        .routes(route(
+            routes!(admin::transfer_leadership::transfer),
+            Shedding::Applies,
+        ))
         .routes(route(
             routes!(admin::members::list, admin::members::set),
-            false,
+            Shedding::Applies,
         ))
-        .routes(route(routes!(admin::members::remove), false))
-        .routes(route(routes!(backup::backup, backup::kept), false))
-        .routes(route(routes!(admin::digest), false))
+        .routes(route(routes!(admin::members::remove), Shedding::Applies))
+        .routes(route(
+            routes!(backup::backup, backup::kept),
+            Shedding::Applies,
+        ))
+        .routes(route(routes!(admin::digest), Shedding::Applies))
         .routes(route(
             routes!(admin::migration::check, admin::migration::retry),
-            false,
+            Shedding::Applies,
         ))
         .merge(legacy::router(route))
         .split_for_parts();
     app.set_description(openapi::finish(description));
-    let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, false);
+    let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, Shedding::Applies);
     routes
         .fallback_service(fallback.with_state(app.clone()))
         .with_state(app)
@@ -88,7 +101,7 @@ pub(super) fn router(app: AppState) -> Router {
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     app: &AppState,
-    overload_exempt: bool,
+    shedding: Shedding,
 ) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
     let path = path.map_or(NO_ROUTE.to_owned(), |path| openapi::template(path));
@@ -96,7 +109,7 @@ fn with_admission(
         let message = "this path does not take this method; the Allow header says which";
         refusal_for(uri.path(), ApiError::new(Code::MethodNotAllowed, message))
     });
-    let methods = load_shedding::wrap(methods, app, &path, overload_exempt);
+    let methods = load_shedding::wrap(methods, app, &path, shedding);
     (schemas, paths, methods)
 }
 

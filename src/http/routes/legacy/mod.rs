@@ -19,26 +19,37 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 use crate::http::AppState;
+use crate::http::messages::limits::Shedding;
 
 type LegacyRoute = UtoipaMethodRouter<AppState>;
 
-/// All legacy routes, described as deprecated. `route` adds admission control, and takes whether
-/// the route is served under overload.
-pub(super) fn router(route: impl Fn(LegacyRoute, bool) -> LegacyRoute) -> OpenApiRouter<AppState> {
+/// All legacy routes, described as deprecated. `route` adds admission control.
+pub(super) fn router(
+    route: impl Fn(LegacyRoute, Shedding) -> LegacyRoute,
+) -> OpenApiRouter<AppState> {
     let mut router = OpenApiRouter::default()
-        .routes(route(routes!(keys::read), false))
-        .routes(route(routes!(keys::write), false))
-        .routes(route(routes!(raft_state::leader), true))
-        .routes(route(routes!(raft_state::raft_metrics), true))
-        .routes(route(routes!(maintenance::trigger_snapshot), false))
-        .routes(route(routes!(maintenance::checkpoint_wal), false))
-        .routes(route(routes!(members::init), false))
-        .routes(route(routes!(members::add_learner), false))
-        .routes(route(routes!(members::change_membership), false))
-        .routes(route(routes!(members::promote_learner), false))
-        .routes(route(routes!(gone::add_peer), false))
-        .routes(route(routes!(gone::node_info), false))
-        .routes(route(routes!(gone::cluster_ticket), false));
+        .routes(route(routes!(keys::read), Shedding::Applies))
+        .routes(route(routes!(keys::write), Shedding::Applies))
+        .routes(route(routes!(raft_state::leader), Shedding::Exempt))
+        .routes(route(routes!(raft_state::raft_metrics), Shedding::Exempt))
+        .routes(route(
+            routes!(maintenance::trigger_snapshot),
+            Shedding::Applies,
+        ))
+        .routes(route(
+            routes!(maintenance::checkpoint_wal),
+            Shedding::Applies,
+        ))
+        .routes(route(routes!(members::init), Shedding::Applies))
+        .routes(route(routes!(members::add_learner), Shedding::Applies))
+        .routes(route(
+            routes!(members::change_membership),
+            Shedding::Applies,
+        ))
+        .routes(route(routes!(members::promote_learner), Shedding::Applies))
+        .routes(route(routes!(gone::add_peer), Shedding::Applies))
+        .routes(route(routes!(gone::node_info), Shedding::Applies))
+        .routes(route(routes!(gone::cluster_ticket), Shedding::Applies));
     for path in router.get_openapi_mut().paths.paths.values_mut() {
         for operation in path.get.iter_mut().chain(&mut path.post) {
             operation.deprecated = Some(Deprecated::True);
