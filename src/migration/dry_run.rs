@@ -40,7 +40,7 @@ struct StepsSoFar {
 }
 
 impl DryRun<'_> {
-    /// Adds what the steps of `plan` would fail at to its preflight errors, or to its warnings if the node
+    /// Adds what the steps of `plan` would fail at to its errors, or to its warnings if the node
     /// would serve all the same.
     pub(crate) fn run(&self, plan: &mut StartPlan) {
         let mut so_far = StepsSoFar::default();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::backup::{self, Backup};
 use super::convert::{
-    Conversion, Converted, Converter, convert_with, open_source, rename_into_place,
+    Conversion, Converted, Converter, IfExists, convert_with, open_source, rename_into_place,
 };
 use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
@@ -14,7 +14,7 @@ use super::history::{Record, RunInfo, Verified};
 use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::legacy::{clear_ttls, file_names};
 use super::original_file::Original;
-use super::planner::decide::plan::Decision;
+use super::planner::decide::table::Decision;
 use super::planner::plan::{LogToTakeOver, RedbToConvert, StartStep};
 use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
@@ -162,7 +162,8 @@ impl<'a> Executor<'a> {
         let control = self.check_copy_and_take_over_log(&converted)?;
         let original = Arc::clone(converted.original());
         // The rename, which is the commit point: from here on, the copy holds the node's data.
-        let (source, mut record, backup) = converted.publish(&files.target, false, &control)?;
+        let (source, mut record, backup) =
+            converted.publish_to(&files.target, IfExists::Fail, &control)?;
 
         self.retire_source(source, original, backup, &mut record)?;
         self.break_log_hard_link()?;
@@ -183,7 +184,7 @@ impl<'a> Executor<'a> {
             &self.control,
         )?;
         let control = self.check_copy_and_take_over_log(&converted)?;
-        converted.publish(&files.target, true, &control)?;
+        converted.publish_to(&files.target, IfExists::Replace, &control)?;
         self.break_log_hard_link()
     }
 
@@ -216,7 +217,7 @@ impl<'a> Executor<'a> {
             converted.original().require_unchanged()?;
             self.take_over_log()?;
             // A stop must not come between the two renames.
-            control.stop = Arc::default();
+            control.ignore_stop_requests();
         }
         Ok(control)
     }

@@ -16,7 +16,8 @@ use crate::fs::names::DataDir;
 /// than the longest line.
 const HISTORY_TAIL_BYTES: u64 = 256 << 10;
 
-/// How thoroughly a copy was compared with its source.
+/// How thoroughly a copy is compared with its source: in a `Conversion` that is the request, and in a
+/// [`Record`] the result. The setting `Verify` chooses one of these, but never `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verified {

@@ -66,7 +66,7 @@ pub use self::convert::preflight;
 pub use self::error::{MigrationError, Refused};
 pub use self::legacy::rollback_to_legacy;
 pub use self::legacy::take_over_raft_log;
-pub use self::planner::decide::{inspect, plan};
+pub use self::planner::decide::{inspect, table as plan};
 
 /// The options of a start.
 #[derive(Clone, Debug)]

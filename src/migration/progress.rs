@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::history::HistoryError;
-use super::planner::decide::plan::Decision;
+use super::planner::decide::table::Decision;
 use crate::config::rewrite::RewriteError;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, StepControl, VerifiedPart};

@@ -25,7 +25,7 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, convert_with, preflight, survey_at};
+use crate::migration::convert::{Conversion, IfExists, convert_with, preflight, survey_at};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
@@ -235,7 +235,7 @@ fn convert_and_publish(
     // If the sync of the directory fails, the file at `target` may be this run's own copy.
     let is_taken_by_other_file =
         || durable::exists(target) && matches!(durable::is_name_of(target, &copy), Ok(false));
-    match converted.publish(target, false, control) {
+    match converted.publish_to(target, IfExists::Fail, control) {
         Ok((_, record, _)) => Ok(record),
         Err(_) if is_taken_by_other_file() => Err(MigrationError::TargetExists(target.to_owned())),
         Err(error) => Err(error),

@@ -62,9 +62,9 @@ pub(super) enum NodeError {
         fix: String,
         exit: Exit,
     },
-    /// A preflight error in the plan of the start.
+    /// The plan of the start has a problem.
     #[error(transparent)]
-    Preflight(#[from] ExplainedError),
+    Refused(#[from] ExplainedError),
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("{}", numbered(.0))]
@@ -153,7 +153,7 @@ impl NodeError {
             Self::Multiple(all) => all.first().map_or(Exit::Software, Self::exit),
             Self::DryRunWhileRunning { .. } => Exit::TemporaryFailure,
             Self::ManualStart { .. } => Exit::Config,
-            Self::Preflight(error) => error.exit,
+            Self::Refused(error) => error.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }
@@ -162,7 +162,7 @@ impl NodeError {
     /// Whether the message is laid out in lines, with settings and commands indented.
     pub(super) fn has_lines_to_copy(&self) -> bool {
         match self {
-            Self::Preflight(error) => error.text.contains("\n    "),
+            Self::Refused(error) => error.text.contains("\n    "),
             Self::DryRunWhileRunning { problems, .. } => !problems.is_empty(),
             other => matches!(other, Self::Multiple(_) | Self::HiddenHome { .. }),
         }
@@ -172,7 +172,7 @@ impl NodeError {
     pub(super) fn source_path(&self) -> Option<&Path> {
         match self {
             Self::Migration(error) => error.source_path(),
-            Self::Preflight(error) => error.path.as_deref(),
+            Self::Refused(error) => error.path.as_deref(),
             Self::Multiple(all) => all.first()?.source_path(),
             _ => None,
         }
@@ -185,7 +185,7 @@ impl NodeError {
                 events::DATA_DIR_LOCKED
             }
             Self::Multiple(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
-            Self::Preflight(error) => error.event,
+            Self::Refused(error) => error.event,
             Self::Migration(error) => messages::event_of_failure(error),
             _ => events::NODE_FAILED,
         }

@@ -4,7 +4,7 @@
 //! - `start_steps`, `http_server`, `migration`, `serve`, `stop`: the steps.
 //! - `http_socket`: keeps the API's socket open across a restart.
 //! - `log_replay`: watches the replay of the Raft log.
-//! - `preflight`: all checks before the first change, and the dry run that prints their result.
+//! - `start_checks`: all checks before the first change, and the dry run that prints their result.
 //! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
 //! - `api_protection`: what other members learn of the configuration.
@@ -22,13 +22,13 @@ mod http_server;
 mod http_socket;
 mod log_replay;
 mod migration;
-mod preflight;
 mod progress;
 mod record_members;
 mod reload;
 mod serve;
 mod setup;
 mod signals;
+mod start_checks;
 mod start_order;
 mod start_steps;
 mod start_watchdog;
@@ -40,11 +40,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
-use self::preflight::check_manual_start;
-pub(crate) use self::preflight::dry_run_result::DryRunResult;
 use self::progress::{ProgressSinks, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
+use self::start_checks::check_manual_start;
+pub(crate) use self::start_checks::dry_run_result::DryRunResult;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
 use crate::config::LoadedConfig;

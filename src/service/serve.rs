@@ -16,7 +16,7 @@ use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
 use crate::raft::{Node, RaftStatus};
-use crate::storage::StateMachine;
+use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::{self, events};
 
 /// How often the node checks whether the data directory still exists. Writes to removed files can
@@ -233,12 +233,19 @@ async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
 /// returns that error instead of `reason`. The exit code of that error keeps the service manager
 /// from restarting the node while the other program may still be writing.
 async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>) -> NodeError {
-    let state_machine = Arc::clone(state_machine);
-    let checked = blocking(move || state_machine.require_own_content());
-    match timeout(DATA_CHECK_INTERVAL, checked).await {
-        Ok(Ok(Err(overwritten))) => overwritten.into(),
-        _ => NodeError::Failed(reason),
+    match detect_overwrite(state_machine).await {
+        Some(overwritten) => overwritten.into(),
+        None => NodeError::Failed(reason),
     }
+}
+
+/// The error of a state machine whose file is no longer its own. `None` also if the check gives no
+/// answer in time.
+async fn detect_overwrite(state_machine: &Arc<dyn StateMachine>) -> Option<StorageError> {
+    let state_machine = Arc::clone(state_machine);
+    let check = blocking(move || state_machine.require_own_content().err());
+    let finished = timeout(DATA_CHECK_INTERVAL, check).await.ok()?;
+    finished.ok()?
 }
 
 /// Resolves when the data directory, or a file in use, has gone or was overwritten. The checks

@@ -5,8 +5,8 @@ use std::net::TcpListener;
 
 use super::error::NodeError;
 use super::http_socket::HttpSocket;
-use super::preflight::{check_config, check_manual_start, dry_run};
 use super::reload::{self, Configuration};
+use super::start_checks::{check_config, check_manual_start, dry_run};
 use super::start_watchdog::StartWatchdog;
 use super::{Lifecycle, NodeArguments};
 use crate::config::{ConfigError, LoadedConfig};

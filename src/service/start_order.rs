@@ -59,7 +59,7 @@ impl Lifecycle {
         let served = event_loop.block_on(async {
             let migrating = self.on_migration_thread(&locked, signals, |task| {
                 let plan = task.detect_and_plan()?;
-                task.migrate_if_needed(&plan)
+                task.execute_plan(&plan)
             });
             let Some(files) = migrating.await? else {
                 return Ok(None);

@@ -10,7 +10,7 @@ use super::log_replay::{self, ReplayWatcher};
 use super::migration::ReadyToOpen;
 use super::serve::{self, ReadyStatus};
 use super::signals::{Signal, Signals};
-use super::{Lifecycle, OpenStorage, node_options, preflight};
+use super::{Lifecycle, OpenStorage, node_options, start_checks};
 use crate::config::settings::Backend;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -101,7 +101,7 @@ impl Lifecycle {
     pub(super) fn lock_data_dir(&self) -> Result<Arc<LockedDir>, NodeError> {
         self.watchdog.step("lock");
         let dir = self.data_dir();
-        let explain = |error| preflight::explain_lock_failure(error, &self.configuration.loaded);
+        let explain = |error| start_checks::explain_lock_failure(error, &self.configuration.loaded);
         durable::create_dir(dir.path()).map_err(|error| explain(NodeError::DataDir(error)))?;
         let locked = LockedDir::take(dir, "aspen-node").map_err(|error| explain(error.into()))?;
         Ok(Arc::new(locked))

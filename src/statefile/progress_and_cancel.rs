@@ -63,6 +63,11 @@ impl<'a, O: ?Sized> StepControl<'a, O> {
         self.stop.load(Ordering::Relaxed)
     }
 
+    /// Lets the work under this control run to its end. Other controls still see a request to stop.
+    pub(crate) fn ignore_stop_requests(&mut self) {
+        self.stop = Arc::default();
+    }
+
     /// The same stop flag, with another observer.
     pub(crate) fn reporting_to<'b, P: ?Sized>(&self, observer: &'b P) -> StepControl<'b, P> {
         let stop = Arc::clone(&self.stop);

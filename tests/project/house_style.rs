@@ -122,7 +122,7 @@ fn libraries_are_used_only_by_their_modules() {
 #[test]
 fn the_migration_plan_does_no_input_or_output() {
     let pure = [
-        "decide/plan",
+        "decide/table",
         "rules/mod",
         "rules/steps",
         "rules/node_checks",
@@ -222,6 +222,14 @@ fn every_warning_and_error_is_an_event_that_the_catalog_explains() {
         }
     }
     assert_none(&wrong, "without a MESSAGE_ID (systemd/aspen.catalog)");
+}
+
+#[test]
+fn one_function_reports_every_storage_failure() {
+    let mut emitters = code_of_src();
+    emitters.retain(|source| source.code.contains("STORAGE_FAILED"));
+    let paths: Vec<_> = emitters.iter().map(|source| &source.path).collect();
+    assert_eq!(paths, [Path::new("src/telemetry/storage_failure.rs")]);
 }
 
 /// What stands between the parentheses of every call of one of these macros.

@@ -1,6 +1,6 @@
 //! The steps of a conversion: open, back up, copy, verify.
 //!
-//! The types enforce the order. Only [`Converter::verify`] makes a [`VerifiedCopy`], and only
+//! The types enforce the order. Only [`Converter::verify`] makes an [`AcceptedCopy`], and only
 //! [`Converter::back_up_during`] turns that into a [`Converted`], which can be published.
 
 use std::path::Path;
@@ -52,8 +52,9 @@ pub(crate) struct UnverifiedCopy {
     copy: WrittenCopy,
 }
 
-/// A SQLite copy that was compared in full, or a redb copy that was compared as the request asks.
-pub(crate) struct VerifiedCopy(WrittenCopy);
+/// A SQLite copy that was compared in full, or a redb copy that was compared as the request asks, which
+/// may be not at all.
+pub(crate) struct AcceptedCopy(WrittenCopy);
 
 impl<'a> Converter<'a> {
     /// Opens the source read-only, under a shared lock, and runs the preflight.
@@ -87,7 +88,7 @@ impl<'a> Converter<'a> {
     /// this one. Returns when both the backup and the copy are durable.
     pub(crate) fn back_up_during(
         mut self,
-        make_copy: impl FnOnce(&mut Self) -> Result<VerifiedCopy, MigrationError>,
+        make_copy: impl FnOnce(&mut Self) -> Result<AcceptedCopy, MigrationError>,
     ) -> Result<Converted, MigrationError> {
         let request = self.request;
         let control = self.control;
@@ -171,7 +172,7 @@ impl<'a> Converter<'a> {
     }
 
     /// Reads the copy back and compares it with the source, which must not have changed meanwhile.
-    pub(crate) fn verify(&mut self, copy: UnverifiedCopy) -> Result<VerifiedCopy, MigrationError> {
+    pub(crate) fn verify(&mut self, copy: UnverifiedCopy) -> Result<AcceptedCopy, MigrationError> {
         let UnverifiedCopy { sqlite, copy } = copy;
         let request = self.request;
         let observer = self.control.observer;
@@ -192,7 +193,7 @@ impl<'a> Converter<'a> {
         copy.temporary.lock_and_check_name()?;
         self.source.require_unchanged()?;
         self.seconds.verify = started.elapsed().as_secs_f64();
-        Ok(VerifiedCopy(copy))
+        Ok(AcceptedCopy(copy))
     }
 
     /// Checks disk space, permissions and file systems. If space is tight, the rows are measured before
@@ -241,7 +242,7 @@ impl<'a> Converter<'a> {
     /// Writes the record of the conversion into a SQLite copy, and makes the copy durable.
     fn record_and_sync(
         &self,
-        VerifiedCopy(copy): VerifiedCopy,
+        AcceptedCopy(copy): AcceptedCopy,
         backup: Option<NewBackup>,
     ) -> Result<(Record, Unpublished), MigrationError> {
         let request = self.request;

@@ -22,6 +22,7 @@ use time::OffsetDateTime;
 
 pub(super) use self::converter::Converter;
 use self::preflight::{PlannedWrites, Problem, Problems};
+pub(crate) use self::publish::IfExists;
 pub(super) use self::publish::{NewBackup, Unpublished, file_for_copy, rename_into_place};
 use super::MigrationError;
 use super::backup::Backup;
@@ -136,7 +137,22 @@ impl Converted {
         replace: bool,
         control: &Control<'_>,
     ) -> Result<(Source, Record, Option<Backup>), MigrationError> {
-        let backup = self.unpublished.publish(target, replace, control)?;
+        let if_exists = if replace {
+            IfExists::Replace
+        } else {
+            IfExists::Fail
+        };
+        self.publish_to(target, if_exists, control)
+    }
+
+    /// [`Self::publish`], with a name for each choice.
+    pub(crate) fn publish_to(
+        self,
+        target: &Path,
+        if_exists: IfExists,
+        control: &Control<'_>,
+    ) -> Result<(Source, Record, Option<Backup>), MigrationError> {
+        let backup = self.unpublished.publish(target, if_exists, control)?;
         Ok((self.source, self.record, backup))
     }
 

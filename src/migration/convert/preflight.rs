@@ -1,5 +1,6 @@
 //! Finds the problems that would make the migration fail, before the copy is begun, and reports
-//! them together.
+//! them together. These are the checks of one conversion; those of a whole start are in
+//! `service::start_checks`.
 
 mod copy_size;
 #[cfg(test)]

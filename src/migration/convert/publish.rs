@@ -54,6 +54,14 @@ pub(crate) fn rename_into_place(
     }
 }
 
+/// What publishing a copy does if its target exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfExists {
+    Fail,
+    /// The target is the source, and the copy takes its place.
+    Replace,
+}
+
 /// A complete, durable copy that still has its temporary name, together with its source and the
 /// source's backup.
 pub(crate) struct Unpublished {
@@ -67,17 +75,20 @@ impl Unpublished {
     pub(crate) fn publish(
         mut self,
         target: &Path,
-        replace: bool,
+        if_exists: IfExists,
         control: &Control<'_>,
     ) -> Result<Option<Backup>, MigrationError> {
         if control.stopped() {
             return Err(MigrationError::Stopped);
         }
         self.check()?;
-        let replaced = if replace { Some(&*self.original) } else { None };
+        let replaced = match if_exists {
+            IfExists::Fail => None,
+            IfExists::Replace => Some(&*self.original),
+        };
         rename_into_place(&self.temporary, target, replaced)?;
         if let Err(error) = durable::fsync_parent(target) {
-            if !replace && self.original.is_at_its_path()? {
+            if if_exists == IfExists::Fail && self.original.is_at_its_path()? {
                 // The source is still there, so the copy can be removed.
                 let _ = durable::remove(target);
             }

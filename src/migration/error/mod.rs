@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use self::preflight_problem::{Problem, Problems};
 use self::step::{BackupError, ForLegacyError, RaftLogError};
 use super::planner::decide::inspect::InspectError;
-use super::planner::decide::plan::StartRefusal;
+use super::planner::decide::table::StartRefusal;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::temporary_file::TemporaryError;

@@ -23,7 +23,7 @@ use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::convert::Converted;
-use crate::migration::convert::{file_for_copy, rename_into_place};
+use crate::migration::convert::{IfExists, file_for_copy, rename_into_place};
 use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
@@ -224,7 +224,7 @@ pub fn publish(
         .map_err(corrupt)?;
     let copy = converted.handle_of_copy()?;
     write_log(&path, &records, &converted.source).map_err(|error| error.normalize(&path, 0))?;
-    let published = converted.publish(target, false, control);
+    let published = converted.publish_to(target, IfExists::Fail, control);
     let (_, record, _) = published.inspect_err(|_| {
         // A node needs both files, so the log stays if the copy may still be at `target`. The name
         // alone proves nothing: another program's file may have it.

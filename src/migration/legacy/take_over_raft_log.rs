@@ -40,7 +40,7 @@ use crate::config::settings::BackupKind;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::convert::{
-    NewBackup, Unpublished, fail_on_problems, file_for_copy, open_source, preflight,
+    IfExists, NewBackup, Unpublished, fail_on_problems, file_for_copy, open_source, preflight,
 };
 use crate::migration::original_file::Original;
 use crate::migration::planner::plan::LogToTakeOver;
@@ -289,7 +289,7 @@ impl LegacyLog {
             backup: Some(backup),
             temporary,
         };
-        unpublished.publish(path, true, control)?;
+        unpublished.publish(path, IfExists::Replace, control)?;
         Ok(outcome(self.examination_time + began.elapsed()))
     }
 

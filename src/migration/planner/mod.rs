@@ -3,7 +3,7 @@
 //!
 //! - `facts` reads the directory once, without locks. `raft_log` compares the log with the state machine.
 //! - `rules` is a pure function from a `request` and these facts to a `plan`: steps, warnings and errors
-//!   (`preflight_error`). `decide` has the table that says which state machine holds the data.
+//!   (`start_problem`). `decide` has the table that says which state machine holds the data.
 //! - `messages` turns the plan into text for the operator.
 //!
 //! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
@@ -17,19 +17,19 @@ pub(crate) mod decide;
 pub(crate) mod facts;
 pub(crate) mod messages;
 pub(crate) mod plan;
-pub(crate) mod preflight_error;
 pub(crate) mod raft_log;
 pub(crate) mod request;
 pub(crate) mod rules;
 pub(crate) mod standalone;
+pub(crate) mod start_problem;
 #[cfg(test)]
 mod tests;
 
 use self::facts::StartFacts;
 use self::facts::data_files::DataFiles;
 use self::plan::{StartPlan, StartStep};
-use self::preflight_error::PreflightError;
 use self::request::StartRequest;
+use self::start_problem::StartProblem;
 use crate::config::settings::Backend;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::CommitChoice;
@@ -43,7 +43,7 @@ pub(crate) fn plan_start(request: &StartRequest<'_>) -> StartPlan {
 pub(crate) fn plan_retry(
     dir: &DataDir,
     commit: CommitChoice,
-) -> Result<Vec<StartStep>, PreflightError> {
+) -> Result<Vec<StartStep>, StartProblem> {
     let files = DataFiles::find(dir, Backend::Sqlite)?;
     Ok(rules::steps::of_retry(dir, files, commit))
 }

@@ -2,24 +2,24 @@
 
 use std::path::PathBuf;
 
-use super::decide::plan::Decision;
+use super::decide::table::Decision;
 use super::facts::host_evidence::HostEvidence;
-use super::preflight_error::PreflightError;
 use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
+use super::start_problem::StartProblem;
 use crate::format::Kind;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::history::Record;
 use crate::statefile::reader::{CommitChoice, FileRole, Metadata};
 
-/// The plan of a start. Its steps may be done only if there is no preflight error.
+/// The plan of a start. Its steps may be done only if there is no problem.
 #[derive(Debug, Default)]
 pub(crate) struct StartPlan {
-    /// Empty if a preflight error hides which files hold the data. Otherwise a dry run of the steps may
-    /// find further preflight errors.
+    /// Empty if a problem hides which files hold the data. Otherwise a dry run of the steps may
+    /// find further problems.
     pub(crate) steps: Vec<StartStep>,
-    pub(crate) errors: Vec<PreflightError>,
+    pub(crate) errors: Vec<StartProblem>,
     pub(crate) warnings: Vec<StartWarning>,
     pub(crate) unchecked: Vec<Unchecked>,
     pub(crate) initial_state: InitialState,
@@ -153,8 +153,8 @@ pub(crate) enum Unchecked {
 }
 
 impl StartPlan {
-    /// Adds a preflight error, unless the node that runs beside the `caller` may have caused it.
-    pub(crate) fn refuse(&mut self, error: PreflightError, caller: PlanCaller) {
+    /// Adds a problem, unless the node that runs beside the `caller` may have caused it.
+    pub(crate) fn refuse(&mut self, error: StartProblem, caller: PlanCaller) {
         if caller == PlanCaller::DryRunWhileRunning && error.may_come_from_a_writer() {
             self.note(Unchecked::BeingWritten);
         } else {

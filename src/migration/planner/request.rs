@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::preflight_error::PreflightError;
 use super::raft_log::stored_log::StoredLog;
+use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
 use crate::config::settings::{Backend, MigrationMode};
 use crate::format::entry::Entry;
@@ -32,7 +32,7 @@ pub(crate) enum PlanCaller {
 }
 
 /// Reads the entries that only the write-ahead log of a Raft log has.
-pub(crate) type ReadWal = fn(&StoredLog) -> Result<Vec<Entry>, PreflightError>;
+pub(crate) type ReadWal = fn(&StoredLog) -> Result<Vec<Entry>, StartProblem>;
 
 /// The node that is to run on the files.
 pub(crate) struct NodeRequest<'a> {

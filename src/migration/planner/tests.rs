@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::messages::{self, ExplainedError};
-use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use super::raft_log::log_consistency::LogAndState;
 use super::request::ConfiguredNode;
 use super::rules::members::{check_initial, check_owner};
+use super::start_problem::{LogMismatch, NodeFiles, StartProblem};
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::{LogId, Membership};
@@ -37,7 +37,7 @@ fn files(dir: &Path) -> NodeFiles {
     }
 }
 
-fn explained(error: PreflightError, node: &ConfiguredNode) -> ExplainedError {
+fn explained(error: StartProblem, node: &ConfiguredNode) -> ExplainedError {
     messages::explain(error, &DataDir::new("data"), node)
 }
 
@@ -57,7 +57,7 @@ fn checked(
     let Some(mismatch) = compared.mismatch(Backend::Sqlite) else {
         return Ok(());
     };
-    let error = PreflightError::LogMismatch(mismatch, files(Path::new("data")));
+    let error = StartProblem::LogMismatch(mismatch, files(Path::new("data")));
     Err(explained(error, &node(1)))
 }
 

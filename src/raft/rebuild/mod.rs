@@ -18,7 +18,7 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, Converted, convert_with};
+use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::planner::raft_log::stored_log::after;
 use crate::migration::planner::standalone::SourceOverrides;
@@ -87,7 +87,7 @@ impl Rebuild {
                     source = "its readable keys".to_owned();
                 }
                 set_aside(&stored.state, &unfinished)?;
-                converted.publish(&target, false, control)?;
+                converted.publish_to(&target, IfExists::Fail, control)?;
                 format!("aspenctl repair has rebuilt it from {source} and the Raft log")
             }
             None => {
@@ -114,7 +114,7 @@ impl Rebuild {
         let unfinished = self.dir.path().join(UNFINISHED);
         let converted = copy_of(backup, state, control)?;
         set_aside(state, &unfinished)?;
-        converted.publish(state, false, control)?;
+        converted.publish_to(state, IfExists::Fail, control)?;
         self.finish(&unfinished)
     }
 

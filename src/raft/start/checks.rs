@@ -9,10 +9,10 @@ use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::planner::messages;
-use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use crate::migration::planner::raft_log::log_consistency::LogAndState;
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::rules::members;
+use crate::migration::planner::start_problem::{LogMismatch, NodeFiles, StartProblem};
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 
@@ -65,7 +65,7 @@ pub(super) fn check_together(
     match compared.mismatch(files.backend) {
         None => Ok(()),
         Some(mismatch) => Err(refusal(
-            PreflightError::LogMismatch(mismatch, files.clone()),
+            StartProblem::LogMismatch(mismatch, files.clone()),
             options,
         )),
     }
@@ -84,10 +84,10 @@ pub(super) fn orphan_reason(
 }
 
 /// Converts to the error type that releases have offered.
-fn refusal(error: PreflightError, options: &Options) -> StartError {
+fn refusal(error: StartProblem, options: &Options) -> StartError {
     let node = configured(options);
     match error {
-        PreflightError::OtherNode {
+        StartProblem::OtherNode {
             recorded,
             cluster_id,
             log,
@@ -97,19 +97,19 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
             cluster_id,
             path: log,
         },
-        PreflightError::NoMember { members, log } => StartError::NoMember {
+        StartProblem::NoMember { members, log } => StartError::NoMember {
             configured: node.id,
             members: messages::ids(&members),
             path: log,
         },
-        PreflightError::NotInitial => StartError::NotInitial {
+        StartProblem::NotInitial => StartError::NotInitial {
             configured: node.id,
             members: messages::ids(node.members.keys()),
         },
-        PreflightError::TooManyInitial => StartError::TooManyInitial {
+        StartProblem::TooManyInitial => StartError::TooManyInitial {
             found: node.members.len(),
         },
-        PreflightError::LogMismatch(LogMismatch::OtherCluster { found, recorded }, files) => {
+        StartProblem::LogMismatch(LogMismatch::OtherCluster { found, recorded }, files) => {
             StartError::OtherCluster {
                 found,
                 recorded,
@@ -117,7 +117,7 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
                 log: files.log,
             }
         }
-        PreflightError::LogMismatch(mismatch, files) => {
+        StartProblem::LogMismatch(mismatch, files) => {
             StartError::Inconsistent(messages::log_mismatch::explain(&mismatch, &files, &node))
         }
         other => StartError::raft(format!("{other:?}")),

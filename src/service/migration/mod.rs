@@ -17,9 +17,9 @@ use tokio::sync::oneshot;
 
 use self::reporter::Reporter;
 use super::error::NodeError;
-use super::preflight;
 use super::progress::{StartStage, progress_for_peers};
 use super::signals::{Signal, Signals};
+use super::start_checks;
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
 use crate::fs::durable;
@@ -53,10 +53,10 @@ pub(super) struct ReadyToOpen {
 
 impl MigrationTask<'_> {
     /// Detects what the data directory holds, such as a legacy redb file, and plans the start. Fails
-    /// if the preflight finds a problem.
+    /// if the checks find a problem.
     pub(super) fn detect_and_plan(&self) -> Result<StartPlan, NodeError> {
         let stop = Arc::clone(&self.control.stop);
-        let (plan, errors) = preflight::run(self.loaded, PlanCaller::Start, stop);
+        let (plan, errors) = start_checks::run(self.loaded, PlanCaller::Start, stop);
         if let Some(error) = NodeError::combine(errors) {
             if self.control.stopped() {
                 return Err(MigrationError::Stopped.into());
@@ -69,9 +69,9 @@ impl MigrationTask<'_> {
         Ok(plan)
     }
 
-    /// Executes `plan` up to the point where storage can be opened. That includes the whole migration,
-    /// unless it is a live one.
-    pub(super) fn migrate_if_needed(&self, plan: &StartPlan) -> Result<ReadyToOpen, NodeError> {
+    /// Executes `plan` up to the point where storage can be opened. That may clean up, create an empty
+    /// state machine, or run the whole migration, unless it is a live one.
+    pub(super) fn execute_plan(&self, plan: &StartPlan) -> Result<ReadyToOpen, NodeError> {
         let dir = self.locked.dir();
         let settings = &self.loaded.settings;
         let options = migration_options(self.loaded);

@@ -12,7 +12,7 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::KeptFile;
-use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::decide::table::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
 use crate::migration::{Prepared, backup};
 use crate::service::progress::{PhaseWork, ProgressSinks, StartProgress, StartStage};

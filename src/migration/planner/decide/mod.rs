@@ -2,4 +2,4 @@
 //! It uses only `history`.
 
 pub mod inspect;
-pub mod plan;
+pub mod table;

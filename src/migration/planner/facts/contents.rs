@@ -11,11 +11,11 @@ use crate::format::entry::Entry;
 use crate::format::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING, NodeIdentity};
 use crate::format::raft_metadata::{self, LogId, Membership};
 use crate::migration::error::step::RaftLogError;
-use crate::migration::planner::preflight_error::PreflightError;
 use crate::migration::planner::raft_log::log_consistency::LogAndState;
 use crate::migration::planner::raft_log::stored_log::{InvalidLogState, StoredLog};
 use crate::migration::planner::raft_log::{last_writes, stale_ttls};
 use crate::migration::planner::request::{PlanCaller, ReadWal, StartRequest};
+use crate::migration::planner::start_problem::StartProblem;
 use crate::os::exit::Exit;
 use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceError};
 
@@ -51,7 +51,7 @@ impl FileContents {
     pub(crate) fn read(
         files: &DataFiles,
         request: &StartRequest<'_>,
-    ) -> Result<Self, PreflightError> {
+    ) -> Result<Self, StartProblem> {
         let log = files.inventory.log.as_ref().map(|_| files.log.as_path());
         // Beside a running node, the two files are read at different moments.
         let is_still = request.caller != PlanCaller::DryRunWhileRunning;
@@ -107,7 +107,7 @@ pub(crate) struct ContentsReader {
 }
 
 impl ContentsReader {
-    pub(crate) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, PreflightError> {
+    pub(crate) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, StartProblem> {
         let peek = |path| Source::peek(path, FileRole::StateMachine);
         Ok(Self {
             log: log.map(StoredLog::peek).transpose()?,
@@ -117,7 +117,7 @@ impl ContentsReader {
     }
 
     /// Without `read_wal`, the log seems to end where its write-ahead log begins.
-    pub(crate) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, PreflightError> {
+    pub(crate) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, StartProblem> {
         let mut contents = FileContents::default();
         let mut is_state_empty = true;
         if let Some(state) = &self.state {
@@ -148,7 +148,7 @@ impl ContentsReader {
         log: &StoredLog,
         state: &Metadata,
         is_state_empty: bool,
-    ) -> Result<LogFacts, PreflightError> {
+    ) -> Result<LogFacts, StartProblem> {
         let identity = identity_in(log)?;
         let invalid_state = log.invalid_state(state)?;
         let unadopted = match identity {
@@ -184,7 +184,7 @@ impl ContentsReader {
         })
     }
 
-    fn entry(&self, index: u64) -> Result<Option<Entry>, PreflightError> {
+    fn entry(&self, index: u64) -> Result<Option<Entry>, StartProblem> {
         let mut in_wal = self.in_wal.get().into_iter().flatten();
         if let Some(entry) = in_wal.find(|entry| entry.log_id.index == index) {
             return Ok(Some(entry.clone()));
@@ -201,7 +201,7 @@ impl ContentsReader {
         &mut self,
         contents: &mut FileContents,
         files: &DataFiles,
-    ) -> Result<(), PreflightError> {
+    ) -> Result<(), StartProblem> {
         let (Some(log), Some(state), Some(facts)) = (&self.log, &self.state, &mut contents.log)
         else {
             return Ok(());
@@ -215,7 +215,7 @@ impl ContentsReader {
         let differs = |key: &str, value: Option<&str>| match state.get(key) {
             Ok(found) => Ok(found.as_deref() != value),
             Err(error) if can_be_repaired && error.exit() == Exit::Data => Ok(true),
-            Err(error) => Err(PreflightError::from(error)),
+            Err(error) => Err(StartProblem::from(error)),
         };
         let differing = last_writes::first_differing(
             &facts.with_state,
@@ -235,7 +235,7 @@ impl ContentsReader {
     }
 
     /// Fails if a record of the state machine is corrupt: see [`corrupt_records`].
-    fn check_records(&mut self, contents: &FileContents) -> Result<(), PreflightError> {
+    fn check_records(&mut self, contents: &FileContents) -> Result<(), StartProblem> {
         let Some(state) = &self.state else {
             return Ok(());
         };
@@ -268,13 +268,13 @@ fn is_corrupt(state: &mut Source) -> Result<bool, SourceError> {
 }
 
 /// The identity that Aspen has recorded in `log`.
-pub(crate) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, PreflightError> {
+pub(crate) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, StartProblem> {
     let Some(bytes) = log.records.get(IDENTITY) else {
         return Ok(None);
     };
     serde_json::from_slice(bytes)
         .map(Some)
-        .map_err(|error| PreflightError::LogFailed {
+        .map_err(|error| StartProblem::LogFailed {
             exit: Exit::Data,
             text: format!("{}: {error}", log_records::identity_corrupt(log.path())),
         })

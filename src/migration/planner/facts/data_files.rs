@@ -9,9 +9,9 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::planner::decide::inspect::{self, Inventory, Places};
-use crate::migration::planner::decide::plan::{Decision, StartRefusal, decide};
-use crate::migration::planner::preflight_error::PreflightError;
+use crate::migration::planner::decide::table::{Decision, StartRefusal, decide};
 use crate::migration::planner::raft_log::stored_log::StoredLog;
+use crate::migration::planner::start_problem::StartProblem;
 use crate::statefile::reader::{FileRole, Source, identify};
 
 /// The files of a start, under the names that they have now.
@@ -33,14 +33,14 @@ pub(crate) struct DataFiles {
 
 impl DataFiles {
     /// Fails if a file cannot be inspected, or a person has to choose between files.
-    pub(crate) fn find(dir: &DataDir, backend: Backend) -> Result<Self, PreflightError> {
+    pub(crate) fn find(dir: &DataDir, backend: Backend) -> Result<Self, StartProblem> {
         let retired = durable::metadata(&names::retired(&dir.redb()));
         let has_retired_source = backend != Backend::Memory && retired.is_ok_and(|it| it.is_file());
         let (places, mut inventory) = find_state_machines(dir, backend, has_retired_source)?;
         let decision = decide(backend, &inventory);
         let state = match decision {
             Decision::Refuse(reason) => {
-                return Err(PreflightError::Files(reason, inventory.into()));
+                return Err(StartProblem::Files(reason, inventory.into()));
             }
             Decision::Memory => Some(dir.memory_snapshot()).filter(|it| durable::exists(it)),
             Decision::FreshSqlite | Decision::FreshRedb => None,
@@ -99,7 +99,7 @@ fn find_state_machines(
     dir: &DataDir,
     backend: Backend,
     has_retired_source: bool,
-) -> Result<(Places, Inventory), PreflightError> {
+) -> Result<(Places, Inventory), StartProblem> {
     let redb = dir.redb();
     let sqlite = dir.sqlite();
     let mut places = Places::usual(dir);
@@ -117,7 +117,7 @@ fn find_state_machines(
             (!in_the_way.is_empty()).then_some(StartRefusal::OrphanedCompanions)
         };
         if let Some(refusal) = refusal {
-            return Err(PreflightError::MisnamedDatabase(refusal, in_the_way));
+            return Err(StartProblem::MisnamedDatabase(refusal, in_the_way));
         }
         places.redb = None;
         places.sqlite = redb;

@@ -20,9 +20,9 @@ use self::contents::FileContents;
 use self::data_files::DataFiles;
 use self::host_evidence::HostEvidence;
 use self::prior_data::{PriorData, is_legacy_node};
-use super::decide::plan::Decision;
-use super::preflight_error::PreflightError;
+use super::decide::table::Decision;
 use super::request::{PlanCaller, StartRequest};
+use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
@@ -35,7 +35,7 @@ use crate::statefile::reader::{identify, legacy_node_ids};
 pub(super) struct StartFacts {
     pub(super) directory: DirectoryFacts,
     /// `None` if only a start may look at the files, because SQLite must first roll one back.
-    pub(super) data: Option<Result<DataFacts, PreflightError>>,
+    pub(super) data: Option<Result<DataFacts, StartProblem>>,
 }
 
 /// What the names in and around the data directory show.
@@ -75,7 +75,7 @@ pub(super) struct MissingStateFacts {
 /// The node's two files.
 pub(super) struct DataFacts {
     pub(super) files: DataFiles,
-    pub(super) contents: Result<FileContents, PreflightError>,
+    pub(super) contents: Result<FileContents, StartProblem>,
     /// Those that storage opens for writing, and the directory, if this user may not write to them.
     pub(super) unwritable: Vec<PathBuf>,
 }

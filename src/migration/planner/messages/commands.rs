@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::config;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::preflight_error::NodeFiles;
 use crate::migration::planner::request::ConfiguredNode;
+use crate::migration::planner::start_problem::NodeFiles;
 
 /// The command that begins a new cluster with a node's own state machine.
 pub(super) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {

@@ -14,7 +14,7 @@ use crate::fs::shell_quote::{self, COPY};
 use crate::migration::backup;
 use crate::migration::error::Refused;
 use crate::migration::planner::decide::inspect::Inventory;
-use crate::migration::planner::decide::plan::StartRefusal;
+use crate::migration::planner::decide::table::StartRefusal;
 use crate::statefile::reader::{FileRole, Source, SourceError};
 
 /// Explains `refusal`. Reads, but changes nothing.

@@ -9,9 +9,9 @@ use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFi
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles};
 use crate::migration::planner::raft_log::stored_log::InvalidLogState;
 use crate::migration::planner::request::ConfiguredNode;
+use crate::migration::planner::start_problem::{LogMismatch, NodeFiles};
 
 /// What is wrong, and the next step. It follows [`CORRUPTION`](super::CORRUPTION), unless the clusters
 /// differ.

@@ -1,8 +1,8 @@
-//! The text of all preflight errors, warnings and steps of a start. It decides nothing, but looks at the
+//! The text of all problems, warnings and steps of a start. It decides nothing, but looks at the
 //! directory to fit its commands to what is there. How to recover corrupt or missing data is left to
 //! [`advice`](crate::format::advice).
 //!
-//! - `files`, `missing_state`, `log_mismatch`, `settings`: one file for each group of preflight errors.
+//! - `files`, `missing_state`, `log_mismatch`, `settings`: one file for each group of problems.
 //! - `corruption`: the state in which a corrupt file leaves its node.
 //! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
@@ -19,10 +19,10 @@ pub(crate) mod settings;
 
 use std::path::{Path, PathBuf};
 
-use super::decide::plan::StartRefusal;
-use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
+use super::decide::table::StartRefusal;
 use super::raft_log::stored_log::StoredLog;
 use super::request::ConfiguredNode;
+use super::start_problem::{LogMismatch, NodeFiles, StartProblem};
 use crate::format::advice::Members;
 use crate::format::redb::header::Header;
 use crate::fs::durable;
@@ -41,7 +41,7 @@ const WAYS_TO_A_CLUSTER: &str = "to form a cluster with others, list them all in
 /// The most paths in a message.
 const MAX_LISTED: usize = 12;
 
-/// A preflight error as the operator gets it.
+/// A problem as the operator gets it.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct ExplainedError {
@@ -54,62 +54,56 @@ pub(crate) struct ExplainedError {
 }
 
 /// Explains why `node` does not start in `dir`.
-pub(crate) fn explain(
-    error: PreflightError,
-    dir: &DataDir,
-    node: &ConfiguredNode,
-) -> ExplainedError {
+pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode) -> ExplainedError {
     let exit = error.exit();
     let event = event_of(&error);
     let text = match error {
-        PreflightError::Failed(error) => return explain_failure(&error),
-        PreflightError::LastCommitNeeded(path) => {
+        StartProblem::Failed(error) => return explain_failure(&error),
+        StartProblem::LastCommitNeeded(path) => {
             return explain_failure(&last_commit_corrupt(path));
         }
-        PreflightError::LogFailed { text, .. } if exit == Exit::Data => {
+        StartProblem::LogFailed { text, .. } if exit == Exit::Data => {
             corruption::with_next_step(&text, &dir.raft_log())
         }
-        PreflightError::LogFailed { text, .. } => text,
-        PreflightError::Unwritable { paths, database } => {
+        StartProblem::LogFailed { text, .. } => text,
+        StartProblem::Unwritable { paths, database } => {
             files::unwritable(dir, &paths, database.as_deref())
         }
-        PreflightError::Files(reason @ StartRefusal::OrphanedCompanions, inventory) => {
+        StartProblem::Files(reason @ StartRefusal::OrphanedCompanions, inventory) => {
             missing_state::removed_database(dir, node)
                 .unwrap_or_else(|| files::explain(reason, dir, &inventory).to_string())
         }
-        PreflightError::Files(reason, inventory) => {
+        StartProblem::Files(reason, inventory) => {
             files::explain(reason, dir, &inventory).to_string()
         }
-        PreflightError::MisnamedDatabase(reason, in_the_way) => {
+        StartProblem::MisnamedDatabase(reason, in_the_way) => {
             files::explain_misnamed(reason, dir, in_the_way).to_string()
         }
-        PreflightError::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
-        PreflightError::LegacyFileMissing(path) => missing_state::legacy_file(&path),
-        PreflightError::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
-        PreflightError::DataElsewhere {
+        StartProblem::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
+        StartProblem::LegacyFileMissing(path) => missing_state::legacy_file(&path),
+        StartProblem::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
+        StartProblem::DataElsewhere {
             state,
             prior_data,
             host,
         } => missing_state::data_elsewhere(dir, &state, &prior_data, &host, node),
-        PreflightError::StateMissing { state, purged } => {
+        StartProblem::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)
         }
-        PreflightError::LiveLogMissing { state } => files::live_log_missing(dir, &state),
-        PreflightError::LiveLogReplaced => files::live_log_replaced(dir),
-        PreflightError::LogMismatch(reason @ LogMismatch::OtherCluster { .. }, files) => {
+        StartProblem::LiveLogMissing { state } => files::live_log_missing(dir, &state),
+        StartProblem::LiveLogReplaced => files::live_log_replaced(dir),
+        StartProblem::LogMismatch(reason @ LogMismatch::OtherCluster { .. }, files) => {
             log_mismatch::explain(&reason, &files, node)
         }
-        PreflightError::LogMismatch(reason, files) => {
+        StartProblem::LogMismatch(reason, files) => {
             format!(
                 "{CORRUPTION}: {}",
                 log_mismatch::explain(&reason, &files, node)
             )
         }
-        PreflightError::LogMissing { members, files } => {
-            log_mismatch::log_missing(&members, &files)
-        }
-        PreflightError::SetBack {
+        StartProblem::LogMissing { members, files } => log_mismatch::log_missing(&members, &files),
+        StartProblem::SetBack {
             invalid_state,
             peer,
             files,
@@ -119,22 +113,22 @@ pub(crate) fn explain(
             &files,
             node,
         ),
-        PreflightError::OtherNode {
+        StartProblem::OtherNode {
             recorded,
             cluster_id,
             log,
         } => settings::other_node(node.id, recorded, &cluster_id, &log),
-        PreflightError::OtherLegacyId { own, origin } => {
+        StartProblem::OtherLegacyId { own, origin } => {
             settings::other_legacy_id(dir, node.id, &origin, own)
         }
-        PreflightError::NoMember { members, log } => {
+        StartProblem::NoMember { members, log } => {
             settings::no_member(node.id, &ids(&members), &log)
         }
-        PreflightError::Removed { members } => settings::removed(dir, node.id, &members),
-        PreflightError::NotInitial => settings::not_initial(node.id, &ids(node.members.keys())),
-        PreflightError::TooManyInitial => settings::too_many_initial(node.members.len()),
-        PreflightError::NoDiscovery(setting) => settings::no_discovery(&setting),
-        PreflightError::NoPeerAddresses(advice) => settings::no_peer_addresses(node.id, &advice),
+        StartProblem::Removed { members } => settings::removed(dir, node.id, &members),
+        StartProblem::NotInitial => settings::not_initial(node.id, &ids(node.members.keys())),
+        StartProblem::TooManyInitial => settings::too_many_initial(node.members.len()),
+        StartProblem::NoDiscovery(setting) => settings::no_discovery(&setting),
+        StartProblem::NoPeerAddresses(advice) => settings::no_peer_addresses(node.id, &advice),
     };
     ExplainedError {
         text,
@@ -155,12 +149,12 @@ pub(crate) fn explain_failure(error: &MigrationError) -> ExplainedError {
 }
 
 /// Converts to the error type of the library, which plans without a node.
-pub(crate) fn as_migration_error(error: PreflightError, dir: &DataDir) -> MigrationError {
+pub(crate) fn as_migration_error(error: StartProblem, dir: &DataDir) -> MigrationError {
     match error {
-        PreflightError::Failed(error) => error,
-        PreflightError::LastCommitNeeded(path) => last_commit_corrupt(path),
-        PreflightError::Files(reason, inventory) => files::explain(reason, dir, &inventory).into(),
-        PreflightError::MisnamedDatabase(reason, in_the_way) => {
+        StartProblem::Failed(error) => error,
+        StartProblem::LastCommitNeeded(path) => last_commit_corrupt(path),
+        StartProblem::Files(reason, inventory) => files::explain(reason, dir, &inventory).into(),
+        StartProblem::MisnamedDatabase(reason, in_the_way) => {
             files::explain_misnamed(reason, dir, in_the_way).into()
         }
         of_a_node => {
@@ -198,16 +192,16 @@ fn last_commit_corrupt(path: PathBuf) -> MigrationError {
     SourceError::LastCommitDamaged { path, transaction }.into()
 }
 
-fn event_of(error: &PreflightError) -> &'static str {
+fn event_of(error: &StartProblem) -> &'static str {
     match error {
-        PreflightError::LogFailed { .. }
-        | PreflightError::Unwritable { .. }
-        | PreflightError::LogMismatch(..)
-        | PreflightError::LogMissing { .. }
-        | PreflightError::OtherNode { .. }
-        | PreflightError::NoMember { .. }
-        | PreflightError::NotInitial
-        | PreflightError::TooManyInitial => events::NODE_FAILED,
+        StartProblem::LogFailed { .. }
+        | StartProblem::Unwritable { .. }
+        | StartProblem::LogMismatch(..)
+        | StartProblem::LogMissing { .. }
+        | StartProblem::OtherNode { .. }
+        | StartProblem::NoMember { .. }
+        | StartProblem::NotInitial
+        | StartProblem::TooManyInitial => events::NODE_FAILED,
         _ => events::START_REFUSED,
     }
 }

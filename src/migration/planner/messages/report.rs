@@ -1,4 +1,4 @@
-//! What a plan says besides its preflight errors: steps, warnings, and what was not checked.
+//! What a plan says besides its problems: steps, warnings, and what was not checked.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote;
-use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::decide::table::Decision;
 use crate::migration::planner::plan::{
     InitialState, StartPlan, StartStep, StartWarning, Unchecked,
 };

@@ -8,7 +8,7 @@ use crate::config::legacy::NamedFile;
 use crate::format::limits::MAX_VOTERS;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::preflight_error::PeerAdvice;
+use crate::migration::planner::start_problem::PeerAdvice;
 
 const SECRET_FILE: &str = "/etc/aspen/cluster.secret";
 

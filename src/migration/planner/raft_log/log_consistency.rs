@@ -6,7 +6,7 @@ use super::stored_log::after;
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::LogId;
-use crate::migration::planner::preflight_error::LogMismatch;
+use crate::migration::planner::start_problem::LogMismatch;
 
 /// What is compared.
 #[derive(Clone, Debug, Default)]

@@ -8,16 +8,16 @@ use std::path::Path;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
-use crate::migration::planner::preflight_error::{NodeFiles, PreflightError};
 use crate::migration::planner::request::ConfiguredNode;
+use crate::migration::planner::start_problem::{NodeFiles, StartProblem};
 
 /// Checks the initial members of the cluster that `node` is to form. Without any, it forms one alone.
-pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), PreflightError> {
+pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
     if node.members.len() > MAX_VOTERS {
-        return Err(PreflightError::TooManyInitial);
+        return Err(StartProblem::TooManyInitial);
     }
     if !node.members.is_empty() && !node.members.contains_key(&node.id) {
-        return Err(PreflightError::NotInitial);
+        return Err(StartProblem::NotInitial);
     }
     Ok(())
 }
@@ -28,16 +28,16 @@ pub(crate) fn check_owner(
     membership: &Membership,
     id: u64,
     log: &Path,
-) -> Result<(), PreflightError> {
+) -> Result<(), StartProblem> {
     match recorded {
         Some(identity) if identity.node_id == id => Ok(()),
-        Some(identity) => Err(PreflightError::OtherNode {
+        Some(identity) => Err(StartProblem::OtherNode {
             recorded: identity.node_id,
             cluster_id: identity.cluster_id.clone(),
             log: log.to_owned(),
         }),
         None if membership.nodes.is_empty() || membership.nodes.contains_key(&id) => Ok(()),
-        None => Err(PreflightError::NoMember {
+        None => Err(StartProblem::NoMember {
             members: membership.nodes.keys().copied().collect(),
             log: log.to_owned(),
         }),
@@ -51,13 +51,13 @@ pub(crate) fn without_log(
     membership: &Membership,
     node: &ConfiguredNode,
     files: &NodeFiles,
-) -> Option<PreflightError> {
+) -> Option<StartProblem> {
     let members = membership.nodes.keys().chain(node.members.keys());
     let members: BTreeSet<_> = members.copied().collect();
     if !node.join && members.len() <= 1 {
         return None;
     }
-    Some(PreflightError::LogMissing {
+    Some(StartProblem::LogMissing {
         members: members.into_iter().collect(),
         files: files.clone(),
     })

@@ -1,4 +1,4 @@
-//! The plan of a start: a pure function from the facts to steps and preflight errors.
+//! The plan of a start: a pure function from the facts to steps and problems.
 //!
 //! - `steps` lists the steps.
 //! - `torn_commits` decides whether the commit before a torn one may be used.
@@ -17,8 +17,8 @@ use super::facts::contents::FileContents;
 use super::facts::data_files::DataFiles;
 use super::facts::{DataFacts, DirectoryFacts, StartFacts};
 use super::plan::{StartPlan, StartWarning, Unchecked};
-use super::preflight_error::PreflightError;
 use super::request::{ConfiguredNode, PlanCaller, StartRequest};
+use super::start_problem::StartProblem;
 use crate::statefile::reader::CommitChoice;
 
 /// Decides what the start `request` does about `facts`.
@@ -30,16 +30,16 @@ pub(super) fn plan(request: &StartRequest<'_>, facts: StartFacts) -> StartPlan {
     plan
 }
 
-/// Fails with a preflight error that hides which files hold the data.
+/// Fails with a problem that hides which files hold the data.
 fn plan_all(
     request: &StartRequest<'_>,
     facts: StartFacts,
     plan: &mut StartPlan,
-) -> Result<(), PreflightError> {
+) -> Result<(), StartProblem> {
     let mut directory = facts.directory;
     if !directory.files_elsewhere.is_empty() {
         let files = directory.files_elsewhere.into_iter();
-        plan.errors.extend(files.map(PreflightError::FileElsewhere));
+        plan.errors.extend(files.map(StartProblem::FileElsewhere));
         return Ok(());
     }
     require_log_of_live_migration(&directory)?;
@@ -91,7 +91,7 @@ fn plan_all(
         checks.run(plan);
         if !unwritable.is_empty() {
             let database = files.database().map(Path::to_owned);
-            plan.errors.push(PreflightError::Unwritable {
+            plan.errors.push(StartProblem::Unwritable {
                 paths: unwritable,
                 database,
             });
@@ -103,15 +103,15 @@ fn plan_all(
 
 /// The writes since a live migration began are only in the log that it has made. A legacy log is taken
 /// over before the marker is made.
-fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), PreflightError> {
+fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), StartProblem> {
     let Some(live) = &directory.live_migration else {
         return Ok(());
     };
     if live.has_legacy_log {
-        return Err(PreflightError::LiveLogReplaced);
+        return Err(StartProblem::LiveLogReplaced);
     }
     match live.state.clone() {
-        Some(state) if !live.has_log => Err(PreflightError::LiveLogMissing { state }),
+        Some(state) if !live.has_log => Err(StartProblem::LiveLogMissing { state }),
         _ => Ok(()),
     }
 }
@@ -122,7 +122,7 @@ fn check_torn_commits(
     files: &DataFiles,
     contents: &FileContents,
     plan: &mut StartPlan,
-) -> Result<(), PreflightError> {
+) -> Result<(), StartProblem> {
     let mut torn = Vec::new();
     if contents.state_commit == CommitChoice::BeforeTorn && files.converts() {
         torn.extend(files.state.clone());
@@ -136,7 +136,7 @@ fn check_torn_commits(
         } else if torn_commits::lose_nothing(files.state.is_some(), contents) {
             plan.warnings.push(StartWarning::TornCommit(path));
         } else {
-            return Err(PreflightError::LastCommitNeeded(path));
+            return Err(StartProblem::LastCommitNeeded(path));
         }
     }
     Ok(())

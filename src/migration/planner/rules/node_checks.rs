@@ -21,13 +21,13 @@ use super::members;
 use super::peer_addresses::{self, PeerAddresses};
 use crate::config::LoadedConfig;
 use crate::config::settings::Backend;
-use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::decide::table::Decision;
 use crate::migration::planner::facts::contents::FileContents;
 use crate::migration::planner::facts::data_files::DataFiles;
 use crate::migration::planner::facts::{DirectoryFacts, MissingStateFacts};
 use crate::migration::planner::plan::{InitialState, StartPlan, StartWarning};
-use crate::migration::planner::preflight_error::{NodeFiles, PreflightError};
 use crate::migration::planner::request::{ConfiguredNode, PlanCaller, StartRequest};
+use crate::migration::planner::start_problem::{NodeFiles, StartProblem};
 
 /// The id with which a single node usually runs.
 const FIRST_ID: u64 = 1;
@@ -47,7 +47,7 @@ impl NodeChecks<'_> {
     pub(super) fn initial_state(
         &self,
         missing_state: MissingStateFacts,
-    ) -> Result<InitialState, PreflightError> {
+    ) -> Result<InitialState, StartProblem> {
         let backend = self.request.backend;
         let state = match backend {
             Backend::Redb => missing_state.dir.redb(),
@@ -57,10 +57,10 @@ impl NodeChecks<'_> {
         let is_legacy = self.directory.is_legacy && backend != Backend::Memory;
         if let Some(log) = &self.contents.log {
             if is_legacy && self.files.has_legacy_log() && !self.directory.has_start_empty {
-                return Err(PreflightError::LegacyFileMissing(missing_state.dir.redb()));
+                return Err(StartProblem::LegacyFileMissing(missing_state.dir.redb()));
             }
             if let Some(purged) = log.with_state.purged {
-                return Err(PreflightError::StateMissing { state, purged });
+                return Err(StartProblem::StateMissing { state, purged });
             }
             if log.with_state.first.is_some() || missing_state.has_log_wal {
                 return Ok(InitialState::ReplayLog(state));
@@ -81,21 +81,21 @@ impl NodeChecks<'_> {
             return Ok(InitialState::Empty(seen));
         }
         if is_legacy && seen.len() == 1 && host.is_empty() {
-            return Err(PreflightError::LegacyFilesMissing { state });
+            return Err(StartProblem::LegacyFilesMissing { state });
         }
-        Err(PreflightError::DataElsewhere {
+        Err(StartProblem::DataElsewhere {
             state,
             prior_data: missing_state.prior_data,
             host: host.clone().into(),
         })
     }
 
-    /// Adds all other preflight errors and warnings to `plan`.
+    /// Adds all other problems and warnings to `plan`.
     pub(super) fn run(&self, plan: &mut StartPlan) {
         let mut peer = self.node.members.get(&self.node.id).cloned();
         match (self.check_id(), self.contents.unadopted()) {
             // That explains whatever else is wrong with the log.
-            (Err(error @ PreflightError::OtherNode { .. }), _) => {
+            (Err(error @ StartProblem::OtherNode { .. }), _) => {
                 plan.errors.push(error);
                 return;
             }
@@ -110,7 +110,7 @@ impl NodeChecks<'_> {
                     PeerAddresses::Unusable(advice) => {
                         peer = Some(advice.own.clone());
                         plan.errors
-                            .push(PreflightError::NoPeerAddresses(advice.into()));
+                            .push(StartProblem::NoPeerAddresses(advice.into()));
                     }
                 }
             }
@@ -127,7 +127,7 @@ impl NodeChecks<'_> {
         self.check_log(peer, plan);
     }
 
-    fn check_id(&self) -> Result<(), PreflightError> {
+    fn check_id(&self) -> Result<(), StartProblem> {
         let id = self.node.id;
         let unadopted = self.contents.unadopted();
         let legacy_ids = &self.directory.legacy_ids;
@@ -137,15 +137,15 @@ impl NodeChecks<'_> {
             && self.files.state.is_some()
         {
             let origin = self.config.origin("node.id");
-            return Err(PreflightError::OtherLegacyId { own: *own, origin });
+            return Err(StartProblem::OtherLegacyId { own: *own, origin });
         }
         if self.contents.is_new() && !self.node.join && !self.node.members.is_empty() {
             return members::check_initial(self.node);
         }
         let stored = unadopted.unwrap_or_default();
         match members::check_owner(self.contents.identity(), &stored, id, &self.files.log) {
-            Err(PreflightError::NoMember { members, .. }) if legacy_ids.first() == Some(&id) => {
-                Err(PreflightError::Removed { members })
+            Err(StartProblem::NoMember { members, .. }) if legacy_ids.first() == Some(&id) => {
+                Err(StartProblem::Removed { members })
             }
             checked => checked,
         }
@@ -158,8 +158,7 @@ impl NodeChecks<'_> {
     fn check_single_node_bootstrap(&self, plan: &mut StartPlan) {
         let has_legacy_files = self.directory.is_legacy && self.contents.log.is_some();
         if let Some(setting) = &self.config.legacy().discovery {
-            plan.errors
-                .push(PreflightError::NoDiscovery(setting.clone()));
+            plan.errors.push(StartProblem::NoDiscovery(setting.clone()));
         } else if has_legacy_files && self.node.id != FIRST_ID {
             plan.waits_for_leader = true;
             plan.warnings.push(StartWarning::LegacyNodeAwaitsCluster);
@@ -193,7 +192,7 @@ impl NodeChecks<'_> {
         };
         if let Some(invalid_state) = log.invalid_state {
             if invalid_state.alone.is_none() {
-                plan.errors.push(PreflightError::SetBack {
+                plan.errors.push(StartProblem::SetBack {
                     invalid_state,
                     peer,
                     files: files.into(),
@@ -207,21 +206,20 @@ impl NodeChecks<'_> {
         if self.request.caller != PlanCaller::DryRunWhileRunning
             && let Some(mismatch) = log.with_state.mismatch(files.backend)
         {
-            plan.errors
-                .push(PreflightError::LogMismatch(mismatch, files));
+            plan.errors.push(StartProblem::LogMismatch(mismatch, files));
         }
     }
 
     /// Legacy data has no cluster id, and may be the operator's only copy. A member starts on such
     /// data without its log, but is fenced.
-    fn missing_log(&self, files: &NodeFiles) -> Option<PreflightError> {
+    fn missing_log(&self, files: &NodeFiles) -> Option<StartProblem> {
         let state = &self.contents.state;
         if state.cluster.is_some() {
             return members::without_log(&self.contents.applied_members(), self.node, files);
         }
         let is_legacy = self.directory.is_legacy && self.files.inventory.record().is_none();
         if is_legacy && state.last_applied.is_some() {
-            return Some(PreflightError::LegacyFileMissing(files.log.clone()));
+            return Some(StartProblem::LegacyFileMissing(files.log.clone()));
         }
         None
     }

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::config::LoadedConfig;
 use crate::format::raft_metadata::Membership;
 use crate::input::address;
-use crate::migration::planner::preflight_error::{PeerAdvice, SuggestedAddresses};
+use crate::migration::planner::start_problem::{PeerAdvice, SuggestedAddresses};
 
 /// The suggested ports. Members that share a host add their id less one, so that a node's ports are the
 /// same in the list of a member that has missed a change.

@@ -3,7 +3,7 @@
 use crate::config::settings::MigrationMode;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
-use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::decide::table::Decision;
 use crate::migration::planner::facts::DirectoryFacts;
 use crate::migration::planner::facts::contents::FileContents;
 use crate::migration::planner::facts::data_files::DataFiles;

@@ -1,5 +1,5 @@
-//! `aspen-node --dry-run`: the preflight without the lock, and its result as text. In place of the
-//! steps before the preflight, it tries whether they would succeed.
+//! `aspen-node --dry-run`: the checks of a start without the lock, and their result as text. In place of
+//! the steps before these checks, it tries whether they would succeed.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
@@ -80,7 +80,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
     NodeError::combine(errors).map_or(Ok(()), Err)
 }
 
-/// Adds all other preflight errors of a start to the `conflicts` in its configuration.
+/// Adds all other problems of a start to the `conflicts` in its configuration.
 pub(in crate::service) fn with_other_errors(
     conflicts: NodeError,
     loaded: &LoadedConfig,

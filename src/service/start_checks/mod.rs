@@ -2,7 +2,7 @@
 //! makes a dry run of its steps. `aspen-node --dry-run` runs the same code.
 //!
 //! A start leaves the dry run out, because its steps make the same checks before their own first
-//! change, and the data would be read twice. But once there is a preflight error, it looks for all others.
+//! change, and the data would be read twice. But once there is a problem, it looks for all others.
 //! An offline start also makes the dry run before it renames or removes a legacy file.
 //!
 //! - `dry_run` prints the result, and `dry_run_result` returns it.
@@ -29,9 +29,9 @@ use crate::migration::dry_run::DryRun;
 use crate::migration::planner;
 use crate::migration::planner::messages;
 use crate::migration::planner::plan::StartPlan;
-use crate::migration::planner::preflight_error::PreflightError;
 use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
+use crate::migration::planner::start_problem::StartProblem;
 use crate::migration::progress::{Control, NoObserver};
 use crate::os::exit::Exit;
 use crate::os::own_unit;
@@ -123,9 +123,9 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
     }
 }
 
-fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, PreflightError> {
+fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartProblem> {
     let entries = log::entries_in_wal(stored.path(), &stored.records, stored.last);
-    entries.map_err(|error| PreflightError::LogFailed {
+    entries.map_err(|error| StartProblem::LogFailed {
         exit: error.exit(),
         text: Chain(&error).to_string(),
     })

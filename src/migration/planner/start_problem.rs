@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
-use super::decide::plan::StartRefusal;
+use super::decide::table::StartRefusal;
 use super::facts::host_evidence::HostEvidence;
 use super::facts::prior_data::PriorData;
 use super::raft_log::stored_log::InvalidLogState;
@@ -17,7 +17,7 @@ use crate::os::exit::Exit;
 
 /// Why a node does not start.
 #[derive(Debug)]
-pub(crate) enum PreflightError {
+pub(crate) enum StartProblem {
     /// A file is unreadable or corrupt, or a step has failed or would fail.
     Failed(MigrationError),
     /// The same for a part of the Raft log that a later module reads. The text has its advice.
@@ -143,7 +143,7 @@ pub(crate) struct SuggestedAddresses {
     pub(crate) http: String,
 }
 
-impl PreflightError {
+impl StartProblem {
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Failed(error) => error.exit(),
@@ -185,7 +185,7 @@ impl PreflightError {
     }
 }
 
-impl<E: Into<MigrationError>> From<E> for PreflightError {
+impl<E: Into<MigrationError>> From<E> for StartProblem {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }

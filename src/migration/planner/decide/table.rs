@@ -1,5 +1,6 @@
 //! Decides what to do with the files on disk: a pure function that holds the whole decision table.
-//! Nothing here touches a file.
+//! Nothing here touches a file. Its public path is `migration::plan`, but the plan of a start is in
+//! `planner::plan`.
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
 use crate::config::settings::Backend;

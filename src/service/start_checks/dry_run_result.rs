@@ -25,18 +25,18 @@ impl DryRunResult {
     pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
         let (plan, errors) = check_start(loaded);
         let dir = DataDir::new(&loaded.settings.node.data_dir);
-        let mut preflight_errors = Vec::new();
+        let mut problems = Vec::new();
         for error in errors {
             let is_held = matches!(error, NodeError::Lock(LockError::Held { .. }));
             if !(is_held && replaces_running_node) {
-                preflight_errors.push((Chain(&error).to_string(), error.exit()));
+                problems.push((Chain(&error).to_string(), error.exit()));
             }
         }
         let warnings = plan.warnings.iter().map(|it| report::warning(it, &dir));
         Self {
             steps: report::steps(&plan, loaded, None),
             warnings: warnings.collect(),
-            errors: preflight_errors,
+            errors: problems,
             log_bytes: plan.log_bytes,
         }
     }
