@@ -136,9 +136,12 @@ impl ClusterFile {
             names: read_names(items.get("names").copied())?,
             second_token: secret("second_token", SettingKind::Token)?,
             second_admin_token: secret("second_admin_token", SettingKind::Token)?,
-            cluster_id: read_words("cluster_id", items.get("cluster_id").copied())?.pop(),
-            history: BTreeSet::from_iter(read_words("history", items.get("history").copied())?),
-            history_head: BTreeSet::from_iter(read_words(
+            cluster_id: read_identifiers("cluster_id", items.get("cluster_id").copied())?.pop(),
+            history: BTreeSet::from_iter(read_identifiers(
+                "history",
+                items.get("history").copied(),
+            )?),
+            history_head: BTreeSet::from_iter(read_identifiers(
                 "history_head",
                 items.get("history_head").copied(),
             )?),
@@ -285,6 +288,14 @@ fn read_words(name: &str, item: Option<&Item>) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
+/// Fingerprints or a cluster's ID. None has quotes or invisible characters, so those come from an editor
+/// and are dropped. If they stayed, the file would mean something else once it is written again.
+fn read_identifiers(name: &str, item: Option<&Item>) -> Result<Vec<String>, String> {
+    let found = read_words(name, item)?;
+    let plain = found.iter().map(|word| words::plain(word));
+    Ok(plain.filter(|word| !word.is_empty()).collect())
+}
+
 fn read_names(item: Option<&Item>) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for word in read_words("names", item)? {
@@ -421,6 +432,52 @@ mod tests {
         let cr = text.replace('\n', "\r");
         for bytes in [text.as_bytes(), crlf.as_bytes(), cr.as_bytes(), &utf16] {
             assert_eq!(ClusterFile::parse(bytes).unwrap(), sample());
+        }
+    }
+
+    #[test]
+    fn stray_characters_in_an_identifier_are_ignored() {
+        let text = sample().to_text();
+        for stray in ["\\u0000", "\\u001b", "\\u007f", "\u{200b}", "'", "”"] {
+            let edited = text
+                .replace("\"0a 1b\"", &format!("\"1b {stray} {stray}0a\""))
+                .replace("\"1b\"", &format!("\"1{stray}b\""))
+                .replace("\"c1\"", &format!("\"c1{stray},\""));
+            assert_ne!(edited, text);
+            let file = ClusterFile::parse(edited.as_bytes());
+            assert_eq!(file, Ok(sample()), "{stray:?}");
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(common::seed::cases(128))]
+
+        #[test]
+        fn a_file_that_is_accepted_means_the_same_after_it_is_written_again(
+            odd in "[az\\x00\\x1b\\x7f\\n\u{200b}\u{feff} ,#'\"“”\\\\]{1,6}",
+        ) {
+            let text = sample().to_text();
+            for value in [
+                SECRET,
+                "the-token-of-admins",
+                "the-next-token-of-admins",
+                "AQID",
+                "10.0.0.9",
+                "c1",
+                "0a 1b",
+                "1b",
+                "db1:7000",
+                "[::1]:81",
+            ] {
+                for changed in [odd.clone(), format!("{odd}{value}"), format!("{value}{odd}")] {
+                    let changed = toml_edit::Value::from(changed).to_string();
+                    let edited = text.replace(&format!("\"{value}\""), &changed);
+                    assert_ne!(edited, text);
+                    if let Ok(file) = ClusterFile::parse(edited.as_bytes()) {
+                        assert_eq!(ClusterFile::parse(file.to_text().as_bytes()), Ok(file));
+                    }
+                }
+            }
         }
     }
 

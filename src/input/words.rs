@@ -65,6 +65,16 @@ pub(crate) fn bare(text: &str) -> &str {
     without_comment(unquoted(text))
 }
 
+/// `word` without any character that [`bare`] could take for a blank, a quote or the start of a
+/// comment. So [`bare`] leaves such words as they are, in whatever order they are joined.
+pub(crate) fn plain(word: &str) -> String {
+    let is_quote = |c| QUOTES.iter().any(|&(open, close)| c == open || c == close);
+    word.replace(
+        |c: char| c == ' ' || c == '#' || is_quote(c) || is_invisible(c),
+        "",
+    )
+}
+
 /// A name in the spelling that Aspen uses: lower case, with `_` for `-`.
 pub(crate) fn name(text: &str) -> String {
     trim(text).to_ascii_lowercase().replace('-', "_")
