@@ -168,15 +168,7 @@ impl LoadedConfig {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         default_file: &Path,
     ) -> Result<Self, ConfigError> {
-        let overrides = Overrides::default();
-        let stores = CREDENTIAL_STORES.map(Path::new);
-        load_with(
-            &overrides,
-            environment,
-            default_file,
-            &stores,
-            ReadBy::Client,
-        )
+        load_local(environment, default_file, ReadBy::Client)
     }
 
     /// Like [`Self::of_local_node`], without secrets. Only the address of the API is checked.
@@ -184,15 +176,7 @@ impl LoadedConfig {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         default_file: &Path,
     ) -> Result<Self, ConfigError> {
-        let overrides = Overrides::default();
-        let stores = CREDENTIAL_STORES.map(Path::new);
-        load_with(
-            &overrides,
-            environment,
-            default_file,
-            &stores,
-            ReadBy::Probe,
-        )
+        load_local(environment, default_file, ReadBy::Probe)
     }
 
     pub(crate) fn legacy(&self) -> &LegacySettings {
@@ -230,6 +214,17 @@ impl LoadedConfig {
             || !cluster.initial_members.is_empty()
             || self.is_given("cluster.peer_listen")
     }
+}
+
+/// Loads what the node on this machine would, without a command line.
+fn load_local(
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+    default_file: &Path,
+    reader: ReadBy,
+) -> Result<LoadedConfig, ConfigError> {
+    let overrides = Overrides::default();
+    let stores = CREDENTIAL_STORES.map(Path::new);
+    load_with(&overrides, environment, default_file, &stores, reader)
 }
 
 fn load_with(
