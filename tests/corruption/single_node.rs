@@ -387,6 +387,10 @@ fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
     ] {
         assert!(restored.out.contains(advice), "{restored:?}");
     }
+    // The directory may be the one that the node is going to serve.
+    for dangerous in ["remove", "Remove", "Empty"] {
+        assert!(!restored.out.contains(dangerous), "{restored:?}");
+    }
 }
 
 #[test]

@@ -32,7 +32,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::input::standard_stream;
-use crate::migration::convert::{Conversion, Converted, convert_with};
+use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
 use crate::migration::planner::raft_log::stored_log::StoredLog;
@@ -148,7 +148,7 @@ pub(crate) fn restore_into(
     let published = (|| {
         let bootstrapped = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
         recovery.append_to_history(dir)?;
-        let (_, record, _) = converted.publish(&target, false, &control)?;
+        let (_, record, _) = converted.publish_to(&target, IfExists::Fail, &control)?;
         Ok::<_, CtlError>((bootstrapped, record))
     })();
     // `publish` can fail after its rename and leave the state machine, which then needs its log.
@@ -201,8 +201,9 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         name
     ))?;
     let dir = shell_quote::path(data_dir);
+    // Nothing here can tell a drill from a node's real directory, so no advice may be to remove it.
     output::line(&format!(
-        "\nTo test the backup, serve it on another port, and remove the directory afterwards:\n  \
+        "\nTo test the backup, serve it on another port:\n  \
          aspen-node --config /dev/null --data-dir {dir} --node-id {node_id} --http-addr 127.0.0.1:8099\n"
     ))?;
     print_next_steps(&bootstrapped, data_dir, &options.peer, SQLITE_SETTING)
@@ -282,14 +283,14 @@ fn print_next_steps(
     let mut start = "";
     let mut back_up = "aspenctl backup";
     let mut replace =
-        "Empty the data directory of each former member, and set cluster.join = true\n     \
+        "Give each of the other nodes a new, empty data directory, and set cluster.join = true\n     \
         before you start it. Then add it: aspenctl members add ID HOST:PORT"
             .to_owned();
     if own_unit::has_systemd() {
         start = " (systemctl start aspen-node)";
         back_up = "systemctl start aspen-backup";
         replace = format!(
-            "Each former member must be replaced. Run this on its machine\n     \
+            "Each other member must be replaced. Run this on its machine\n     \
              (without that file, make one on a working member: `aspenctl cluster-file FILE`):\n     {}",
             join_command(Path::new(MEMBER_FILE), &bootstrapped.cluster_id)
         );
