@@ -126,12 +126,35 @@ lose_host() {
   podman volume rm --all
 }
 
+volume_of() { podman inspect -f '{{range .Mounts}}{{if eq .Destination "/data"}}{{.Source}}{{end}}{{end}}' "$1"; }
+
 # empty_volume_of CONTAINER
 empty_volume_of() {
   local dir
-  dir=$(podman inspect -f '{{range .Mounts}}{{if eq .Destination "/data"}}{{.Source}}{{end}}{{end}}' "$1")
+  dir=$(volume_of "$1")
   podman stop --time 0 "$1"
   find "${dir:?}" -mindepth 1 -delete
+}
+
+has_restarted() { [ "$(podman inspect -f '{{.RestartCount}}' "$1")" -ge 2 ]; }
+
+# start_looping CONTAINER: its node cannot start, so the engine restarts it for ever.
+start_looping() {
+  podman start "$1"
+  await has_restarted "$1"
+}
+
+# break_volume_of CONTAINER: the data is lost, and the container loops.
+break_volume_of() {
+  empty_volume_of "$1"
+  chmod 0 "$(volume_of "$1")"
+  start_looping "$1"
+}
+
+# create_again HEADING: replaces the container that this section has started with one that does not run.
+create_again() {
+  follow 'Upgrading the image' 1
+  paste_in "$(printed "$1" 1 | sed 's/run -d/create/; s/^until .*/:/')"
 }
 
 build_new_image() {
@@ -141,7 +164,14 @@ runs_new_image() { expect yes "$(podman inspect -f '{{.Config.Labels.newer}}' "$
 
 take_newest_backup() {
   mv "$(printf '%s\n' backups-*/*.db | sort -t / -k 2 | tail -n 1)" backup.db
-  follow 'Restoring a backup'
+  follow 'Restoring a backup' 2
+}
+
+# fetch_backup_from CONTAINER: takes the backup from its volume, in place of the copy on the host.
+fetch_backup_from() {
+  rm -r backup.db backups-*
+  paste_in "$(printed 'Restoring a backup' 1 | sed "s/ aspen)/ $1)/")"
+  take_newest_backup
 }
 
 backup_of_one_node() {
@@ -190,6 +220,14 @@ legacy_volume() {
   follow 'Restoring one node' 1
   await podman exec aspen aspenctl health
   podman exec aspen aspenctl export - >restored.jsonl
+
+  empty_volume_of aspen
+  start_looping aspen
+  fetch_backup_from aspen
+  create_again 'Migrating a legacy volume'
+  follow 'Restoring one node' 1
+  await podman exec aspen aspenctl health
+  podman exec aspen aspenctl export - | cmp - restored.jsonl
 }
 
 life_of_one_node() {
@@ -223,7 +261,9 @@ life_of_one_node() {
   code=0
   podman run --rm --volumes-from aspen -e ASPEN_HTTP__INSECURE=true localhost/aspen || code=$?
   expect 65 $code
-  podman start aspen
+  start_looping aspen
+  fetch_backup_from aspen
+  create_again 'One node'
   follow 'Restoring one node' 1
   node_has_every_write
 
@@ -235,6 +275,7 @@ life_of_one_node() {
 }
 
 failed_steps_of_one_node() {
+  local mounts
   # shellcheck disable=SC2317 # with_each_step_failing calls it
   start_again() {
     podman start aspen || follow 'One node' 1
@@ -242,11 +283,17 @@ failed_steps_of_one_node() {
   }
   follow 'One node'
   start_writer 8080
-  with_each_step_failing "$(printed 'Upgrading the image' 1)" 2 start_again
+  with_each_step_failing "$(printed 'Upgrading the image' 1)" 4 start_again
   with_each_step_failing "$(backup_of_one_node)" 2 start_again
   stop_writer
   back_up_one_node
-  with_each_step_failing "$(printed 'Restoring one node' 1)" 5 start_again
+  with_each_step_failing "$(printed 'Restoring one node' 1)" 6 start_again
+
+  # A stop that reports success and does nothing, as Podman's may, leads to no restore, and hinders no removal.
+  if broken=3 broken_code=0 paste_in "$(printed 'Restoring one node' 1)"; then fail 'the node was running'; fi
+  if grep 'aspenctl restore' /run/calls; then fail 'a restore has begun beside the node'; fi
+  broken=3 broken_code=0 follow 'Upgrading the image' 1
+  follow 'One node' 1
 
   # Neither a backup that is cut short nor the command for a new host replaces later writes.
   start_writer 8080
@@ -257,6 +304,17 @@ failed_steps_of_one_node() {
   if paste_in "$(printed 'Restoring one node' 1)"; then fail 'the backup was cut short'; fi
   expect exited "$(podman inspect -f '{{.State.Status}}' aspen)"
   start_again
+
+  # An anonymous volume and the settings outlast their container.
+  lose_host
+  rm /run/written aspen-settings-*
+  paste_in "$(printed 'One node' 1 | sed 's|-v aspen-data:/data||')"
+  start_writer 8080
+  stop_writer
+  mounts=$(follow 'Upgrading the image' 1 | grep -e '^-v ')
+  grep ASPEN_HTTP__INSECURE=true aspen-settings-*
+  paste_in "$(printed 'One node' 1 | sed "s|-v .* localhost|$mounts localhost|")"
+  node_has_every_write
 }
 
 has_logged() { compose logs | grep -F "$1"; }
@@ -289,13 +347,17 @@ life_of_a_cluster() {
   follow 'Upgrading the image' 2
   for node in node1 node2 node3; do runs_new_image "$(compose ps -q $node)"; done
   cluster_has_every_write
-  empty_volume_of "$(compose ps -q node2)"
+  break_volume_of "$(compose ps -q node2)"
+  if paste_in "$(printed 'Upgrading the image' 2)"; then fail 'a member was down'; fi
+  expect 1 "$(wc -l </run/calls)"
   follow 'Replacing a member that has lost its volume'
   stop_writer
   cluster_has_every_write
 
   back_up_cluster
   compose exec node2 aspenctl put greeting lost
+  break_volume_of "$(compose ps -q node1)"
+  fetch_backup_from "$(compose ps -aq node1)"
   follow 'Restoring the cluster'
   cluster_has_every_write
   expect hello "$(request 8082 greeting)"
@@ -314,6 +376,7 @@ lost_cluster() {
   compose stop node2
   compose up -d node1 node3
   for node in node1 node3; do await waits_to_be_added $node; done
+  for node in node1 node3; do break_volume_of "$(compose ps -q $node)"; done
   paste_in "$(new_quorum)"
   cluster_has_every_write
 
@@ -383,7 +446,7 @@ failed_steps_of_a_replacement() {
   }
   new_cluster shop
   start_writer 8081 8083
-  with_each_step_failing "$(printed 'Replacing a member that has lost its volume')" 3 others_have_every_write
+  with_each_step_failing "$(printed 'Replacing a member that has lost its volume')" 4 others_have_every_write
   stop_writer
 }
 
