@@ -313,6 +313,18 @@ impl UpgradeRecord {
     pub(super) fn service_suffix(&self) -> String {
         format!("{SERVICE_SUFFIX}{}", self.stamp)
     }
+
+    /// An upgrade can fail, be undone and begin again within one second. With the same stamp, the
+    /// second one could not be rolled back, because the files of the first have those names.
+    pub(super) fn make_stamp_unique(&mut self) {
+        let config = self.service.config_file();
+        let time = self.stamp.clone();
+        let mut number = 1;
+        while durable::exists(&with_suffix(&config, &self.service_suffix())) {
+            number += 1;
+            self.stamp = format!("{time}-{number}");
+        }
+    }
 }
 
 #[cfg(test)]

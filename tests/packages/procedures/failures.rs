@@ -86,6 +86,24 @@ fn upgrade_and_rollback_of_a_unit_with_another_name() {
 }
 
 #[test]
+fn an_upgrade_in_the_same_second_as_an_undone_one_can_be_rolled_back() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let node = legacy_node::usual(&host, "aspen-node", "young");
+    // What an undone upgrade leaves, for each second in which the next one can begin.
+    host.ok(
+        "now=$(date +%s); for second in $(seq 0 600); do
+        : >/etc/aspen/config.toml.upgrade-of-$(date -u -d @$((now + second)) +%Y%m%d-%H%M%S); done",
+    );
+    node.ctl("upgrade");
+    node.ctl("rollback");
+    node.assert_rolled_back();
+    let written = host.printed("find /etc/aspen -name 'config.toml.upgrade-of-*' -size +0");
+    assert!(written.trim().ends_with("-2"), "{written}");
+}
+
+#[test]
 fn a_node_that_is_not_the_planned_one_is_not_done() {
     let Some(host) = legacy_node::machine(Kind::Deb) else {
         return;

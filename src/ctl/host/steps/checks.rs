@@ -197,9 +197,8 @@ pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Res
 /// The directory had none before this start. A node of this release would refuse to choose between them
 /// and its data.
 fn set_redb_files_aside(dir: &DataDir) -> Result<(), CtlError> {
-    let aside = dir
-        .path()
-        .join(format!("{SET_ASIDE}-redb-{}", time_stamp()));
+    let name = format!("{SET_ASIDE}-redb-{}", time_stamp());
+    let aside = durable::unused_name(dir.path().join(name));
     for name in [names::RAFT_LOG, names::STATE_MACHINE_REDB] {
         if durable::exists(&dir.path().join(name)) {
             durable::create_dir(&aside)?;

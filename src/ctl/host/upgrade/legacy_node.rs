@@ -116,6 +116,7 @@ pub(super) fn of(node: &FoundNode, facts: &HostFacts) -> Result<NodeToUpgrade, C
     let mut record = first_record(node, &translation)?;
     record.service = service_choice::choose(node, facts)?;
     require_own_config(node, &record.service, facts)?;
+    record.make_stamp_unique();
     record.carried_over = [carried_over, dependencies::read(&record)?].concat();
     record.displaced = displaced_files(node, &record.service);
     let config_dir = durable::resolved_dir(durable::parent(&record.service.config_file()));
