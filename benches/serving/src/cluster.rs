@@ -67,7 +67,7 @@ impl Cluster {
         loop {
             for (id, server) in &self.0 {
                 let leads = async {
-                    Client::connect(server.peer, server.port)
+                    Client::connect(server.peer, server.api)
                         .await?
                         .leads()
                         .await
@@ -192,10 +192,10 @@ async fn moves(bench: &Bench, shape: Shape) -> Result<(LeaderChanges, LeaderChan
     for _ in 0..if bench.quick { 2 } else { TRANSFERS } {
         let leader = cluster.leader().await?;
         let next = leader % NODES + 1;
-        let port = cluster.0[&leader].port;
+        let api = cluster.0[&leader].api;
         let targets = cluster.all();
         let moving = async {
-            let mut client = aspen::Client::connect(port).await?;
+            let mut client = aspen::Client::connect(api).await?;
             client.transfer_leadership(next).await
         };
         let (gap, puts) = one_move(&targets, shape, moving).await?;
@@ -213,7 +213,7 @@ async fn moves(bench: &Bench, shape: Shape) -> Result<(LeaderChanges, LeaderChan
         let place = place.ok_or("no such place")?;
         let back = start_node(bench, Peer::Sqlite, place)?;
         drop(
-            Client::connect_when_ready(back.peer, back.port)
+            Client::connect_when_ready(back.peer, back.api)
                 .await
                 .map_err(|e| back.with_output(e))?,
         );

@@ -80,7 +80,7 @@ async fn moves(bench: &Bench) -> Result<()> {
     fill(&cluster.0[&cluster.leader().await?], shape).await?;
     let began = Instant::now();
     let third = start_node(bench, Peer::Sqlite, &places[2])?;
-    let ready = Client::connect_when_ready(third.peer, third.port).await;
+    let ready = Client::connect_when_ready(third.peer, third.api).await;
     drop(ready.map_err(|error| third.with_output(error))?);
     let joined = began.elapsed();
     cluster.0.insert(NODES, third);
@@ -88,7 +88,7 @@ async fn moves(bench: &Bench) -> Result<()> {
     for _ in 0..5 {
         let leader = cluster.leader().await?;
         let server = &cluster.0[&leader];
-        let client = aspen::Client::connect(server.port).await;
+        let client = aspen::Client::connect(server.api).await;
         let mut client = client.map_err(|error| server.with_output(error))?;
         let began = Instant::now();
         let handed = client.transfer_leadership(leader % NODES + 1).await;

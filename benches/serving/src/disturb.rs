@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use tokio::time::sleep;
 
-use crate::client::{Failure, aspen};
+use crate::client::{Endpoint, Failure, aspen};
 use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Latencies, Load, Request, Windows, fill};
@@ -88,9 +88,9 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let windows = Arc::new(Windows::new(FIRST + DISTURBANCES.len() as u8));
     let shared = Arc::clone(&windows);
     let mut load = Load::start(&[&server], shape, Request::Put, CONNECTIONS, shared).await?;
-    let (port, quick) = (server.port, bench.quick);
+    let (api, quick) = (server.api, bench.quick);
     // On a separate thread, so that receiving a backup does not delay the puts.
-    let disturbing = tokio::task::spawn_blocking(move || disturb(port, quick, &windows));
+    let disturbing = tokio::task::spawn_blocking(move || disturb(api, quick, &windows));
     let done = disturbing
         .await?
         .map_err(|error| server.with_output(error))?;
@@ -116,7 +116,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 }
 
 /// Goes through all windows and ends the load, whatever happens.
-fn disturb(port: u16, quick: bool, windows: &Windows) -> std::result::Result<Vec<Done>, Failure> {
+fn disturb(
+    api: Endpoint,
+    quick: bool,
+    windows: &Windows,
+) -> std::result::Result<Vec<Done>, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -131,7 +135,7 @@ fn disturb(port: u16, quick: bool, windows: &Windows) -> std::result::Result<Vec
             for _ in 0..TIMES {
                 sleep(BETWEEN).await;
                 // Connect only now: a node closes a connection whose first request comes late.
-                let mut client = aspen::Client::connect(port).await?;
+                let mut client = aspen::Client::connect(api).await?;
                 windows.switch_to(window);
                 let began = Instant::now();
                 let response = client

@@ -1,4 +1,4 @@
-//! The cost of encrypting the traffic between three nodes.
+//! The cost of TLS, between three nodes and to their clients, and of a token.
 
 use crate::cluster::{Cluster, NODES, compare_rates};
 use crate::common::Result;
@@ -14,7 +14,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         }
         Cluster::start(&bench.within(name)?, Peer::Sqlite, &places)
     };
-    println!("\n## Three nodes that encrypt what they say to each other\n");
+    println!("\n## Three nodes with TLS and a token\n");
     pairs::print_head(["encrypted", "plain"]);
     compare_rates(bench, [start("first", true)?, start("second", false)?]).await
 }

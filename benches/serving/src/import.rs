@@ -65,11 +65,11 @@ fn write_file(path: &Path, shape: Shape, is_sorted: bool) -> Result<()> {
 /// The seconds of one import. `aspenctl` must be beside the node's program.
 async fn import(bench: &Bench, file: &Path, memory: &mut Memory) -> Result<f64> {
     let node = Server::start(&bench.programs, Peer::Sqlite, &bench.empty_dir("import")?)?;
-    let ready = Client::connect_when_ready(node.peer, node.port).await;
+    let ready = Client::connect_when_ready(node.peer, node.api).await;
     drop(ready.map_err(|error| node.with_output(error))?);
     sync_disks();
     let mut command = Command::new(bench.programs.node.with_file_name("aspenctl"));
-    command.arg(format!("--endpoint=http://127.0.0.1:{}", node.port));
+    command.arg(format!("--endpoint=http://127.0.0.1:{}", node.api.port));
     command.arg("import").arg(file).stdout(Stdio::null());
     let (began, mut child) = (Instant::now(), command.spawn()?);
     let status = loop {

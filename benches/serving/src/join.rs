@@ -49,7 +49,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let began = Instant::now();
     let third = start_node(bench, Peer::Sqlite, &places[2])?;
     // The node is ready when it can serve a linearizable read, so it has all earlier writes.
-    let ready = Client::connect_when_ready(third.peer, third.port).await;
+    let ready = Client::connect_when_ready(third.peer, third.api).await;
     let took = began.elapsed();
     windows.end();
     let latencies = load.join(asked[0]).await?;

@@ -68,12 +68,12 @@ async fn measure(bench: &Bench, shape: Shape, step: u64) -> Result<()> {
     let cluster = Cluster([(1, start(0)?), (2, start(1)?)].into());
     let leader = &cluster.0[&cluster.leader().await?];
     let ask = async |method, path| {
-        let mut client = aspen::Client::connect(leader.port).await?;
+        let mut client = aspen::Client::connect(leader.api).await?;
         client.drain(method, path).await
     };
     let third = async || {
         let third = start(2).map_err(|error| error.to_string())?;
-        let ready = Client::connect_when_ready(third.peer, third.port).await;
+        let ready = Client::connect_when_ready(third.peer, third.api).await;
         ready.map_err(|error| third.with_output(error))?;
         Ok(third)
     };
@@ -115,7 +115,7 @@ async fn verified_backup(
     words.push(bench.programs.node.with_file_name("aspenctl").into());
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).stdout(Stdio::null());
-    command.arg(format!("--endpoint=http://127.0.0.1:{}", node.port));
+    command.arg(format!("--endpoint=http://127.0.0.1:{}", node.api.port));
     command
         .arg("backup")
         .arg(bench.dir.join("cluster/backup.db"));

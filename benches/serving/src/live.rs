@@ -218,7 +218,7 @@ impl Case<'_> {
         let server =
             Server::start_wrapped(programs, Peer::Sqlite, dir, &Wrapping { prefix, notify })?;
         let served = async {
-            let mut client = Client::connect_when_ready(server.peer, server.port).await?;
+            let mut client = Client::connect_when_ready(server.peer, server.api).await?;
             client.put(&self.shape.pair(0, 0)).await?;
             let last = self.shape.keys - 1;
             match client.get(&self.shape.key(last)).await? {
@@ -288,7 +288,7 @@ fn time_a_sync(probe: &File) -> std::io::Result<Duration> {
 }
 
 async fn until_switched(server: &Server) -> std::result::Result<(), Failure> {
-    let mut client = aspen::Client::connect(server.port).await?;
+    let mut client = aspen::Client::connect(server.api).await?;
     while let Some(migration) = client.status().await?.live_migration {
         if let Some(error) = migration["error"].as_str() {
             return Err(error.into());

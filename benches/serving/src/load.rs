@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Client, Failure};
+use crate::client::{Client, Endpoint, Failure};
 use crate::common::Result;
 use crate::data::{Pair, Random, Shape};
 use crate::server::{Peer, Server};
@@ -131,15 +131,15 @@ pub(crate) async fn fill(server: &Server, shape: Shape) -> Result<f64> {
 /// The same, with each key `step` keys after the one before. `step` and the number of keys must
 /// have no divisor in common.
 pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> Result<f64> {
-    let client = Client::connect_when_ready(server.peer, server.port).await;
+    let client = Client::connect_when_ready(server.peer, server.api).await;
     drop(client.map_err(|error| server.with_output(error))?);
     let began = Instant::now();
     let next = Arc::new(AtomicU64::new(0));
     let mut loaders = JoinSet::new();
     for _ in 0..LOADERS {
-        let (next, peer, port) = (Arc::clone(&next), server.peer, server.port);
+        let (next, peer, api) = (Arc::clone(&next), server.peer, server.api);
         loaders.spawn(async move {
-            let mut client = Client::connect(peer, port).await?;
+            let mut client = Client::connect(peer, api).await?;
             loop {
                 let first = next.fetch_add(BATCH, Ordering::Relaxed);
                 let last = shape.keys.min(first.saturating_add(BATCH));
@@ -264,11 +264,11 @@ impl Load {
     ) -> Result<Self> {
         let mut tasks = JoinSet::new();
         for (number, server) in (0..connections).zip(servers.iter().cycle()) {
-            let client = Client::connect_when_ready(server.peer, server.port).await;
+            let client = Client::connect_when_ready(server.peer, server.api).await;
             let connection = Connection {
                 client: client.map_err(|error| server.with_output(error))?,
                 peer: server.peer,
-                port: server.port,
+                api: server.api,
                 number,
                 shape,
                 request,
@@ -302,7 +302,7 @@ impl Load {
 struct Connection {
     client: Client,
     peer: Peer,
-    port: u16,
+    api: Endpoint,
     number: u64,
     shape: Shape,
     request: Request,
@@ -341,7 +341,7 @@ impl Connection {
             if failed {
                 sleep(AFTER_FAILURE).await;
                 // A server that is gone fails the next request too.
-                if let Ok(client) = Client::connect(self.peer, self.port).await {
+                if let Ok(client) = Client::connect(self.peer, self.api).await {
                     self.client = client;
                 }
             }

@@ -33,7 +33,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         let gb = dir.join("data/state-machine.db").metadata()?.len() as f64 / 1e9;
 
         let server = Server::start(&bench.programs, Peer::Sqlite, &dir)?;
-        let ready = Client::connect_when_ready(server.peer, server.port).await;
+        let ready = Client::connect_when_ready(server.peer, server.api).await;
         ready.map_err(|error| server.with_output(error))?;
         let (before, began) = (table::mib(server.memory()?.peak), Instant::now());
         scrub(&server).await?;
@@ -63,7 +63,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 
 async fn scrub(server: &Server) -> Result<()> {
     let asked = async {
-        let mut client = aspen::Client::connect(server.port).await?;
+        let mut client = aspen::Client::connect(server.api).await?;
         client.drain(Method::POST, "/admin/scrub").await
     };
     let (_, body) = asked.await.map_err(|error| server.with_output(error))?;

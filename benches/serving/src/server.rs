@@ -11,6 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::TcpSocket;
 
+use crate::client::{Endpoint, tls};
 use crate::common::Result;
 
 /// How long a server may take to end.
@@ -57,18 +58,22 @@ impl Peer {
             )
         });
         let Ports { client, peer, .. } = place.own()?;
+        let (http, secret) = if place.encrypted {
+            (
+                tls::install(dir)?,
+                "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n",
+            )
+        } else {
+            (String::new(), "")
+        };
         let text = format!(
-            "[node]\nid = {}\ndata_dir = \"{}\"\n\n[http]\nlisten = \"127.0.0.1:{client}\"\n\n\
+            "[node]\nid = {}\ndata_dir = \"{}\"\n\n[http]\nlisten = \"127.0.0.1:{client}\"\n{http}\n\
              [cluster]\nstorage_backend = \"{backend}\"\npeer_listen = \"127.0.0.1:{peer}\"\n\
-             join = {}\n{}\n\
+             join = {}\n{secret}\n\
              [cluster.initial_members]\n{}",
             place.id,
             data.display(),
             place.joins,
-            match place.encrypted {
-                true => "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n",
-                false => "",
-            },
             members.collect::<String>(),
         );
         std::fs::write(&config, text)?;
@@ -84,12 +89,9 @@ impl Peer {
 }
 
 fn etcd(programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>> {
-    let url = |port: u16| match place.encrypted {
-        true => format!("https://127.0.0.1:{port}"),
-        false => format!("http://127.0.0.1:{port}"),
-    };
+    let url = |port: u16| format!("http://127.0.0.1:{port}");
     let own = place.own()?;
-    let client = format!("http://127.0.0.1:{}", own.client);
+    let client = url(own.client);
     let (peer, advertised) = (url(own.peer), url(own.advertised));
     let mut command: Vec<OsString> = vec![
         programs.etcd.clone().ok_or("etcd is not installed")?.into(),
@@ -107,9 +109,6 @@ fn etcd(programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>>
         ["--initial-cluster", &members.collect::<Vec<_>>().join(",")],
     ];
     command.extend(options.as_flattened().iter().map(OsString::from));
-    if place.encrypted {
-        command.push("--peer-auto-tls".into());
-    }
     Ok(command)
 }
 
@@ -127,7 +126,7 @@ pub(crate) struct Ports {
 pub(crate) struct Place {
     pub(crate) id: u64,
     members: BTreeMap<u64, Ports>,
-    /// Whether the traffic between the nodes is encrypted.
+    /// Whether all traffic is encrypted, and the API needs a token. Not for etcd.
     pub(crate) encrypted: bool,
     /// Whether the node waits to be added to a cluster, instead of forming one.
     joins: bool,
@@ -243,7 +242,7 @@ pub(crate) struct Wrapping {
 /// A running server.
 pub(crate) struct Server {
     pub(crate) peer: Peer,
-    pub(crate) port: u16,
+    pub(crate) api: Endpoint,
     child: Child,
     output: PathBuf,
 }
@@ -273,7 +272,10 @@ impl Server {
         wrapping: &Wrapping,
         place: &Place,
     ) -> Result<Self> {
-        let port = place.own()?.client;
+        let api = Endpoint {
+            port: place.own()?.client,
+            is_secured: place.encrypted,
+        };
         let mut words = wrapping.prefix.clone();
         words.extend(peer.command(programs, dir, place)?);
         let output = dir.join("output");
@@ -295,7 +297,7 @@ impl Server {
         let child = child.map_err(|error| format!("{}: {error}", words[0].display()))?;
         Ok(Self {
             peer,
-            port,
+            api,
             child,
             output,
         })

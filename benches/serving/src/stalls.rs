@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, Failure, aspen};
+use crate::client::{Client, Endpoint, Failure, aspen};
 use crate::cluster::{Cluster, dir_of, one_move};
 use crate::common::{Result, Runs};
 use crate::data::Shape;
@@ -65,7 +65,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         for _ in 0..bench.rounds() {
             let id = cluster.leader().await?;
             let (leader, mut others) = (&cluster.0[&id], cluster.all());
-            others.retain(|server| server.port != leader.port);
+            others.retain(|server| server.api != leader.api);
             let mut cause = None;
             let stalling = async {
                 let started = stall.start(bench, id, leader);
@@ -74,11 +74,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             };
             let (gap, _) = tokio::select! {
                 measured = one_move(&others, shape, stalling) => measured?,
-                Err(error) = probe(leader.port, &mut livez) => return Err(leader.with_output(error).into()),
+                Err(error) = probe(leader.api, &mut livez) => return Err(leader.with_output(error).into()),
             };
             gaps.0.push(gap.as_secs_f64());
             drop(cause);
-            let recovered = Client::connect_when_ready(leader.peer, leader.port).await;
+            let recovered = Client::connect_when_ready(leader.peer, leader.api).await;
             recovered.map_err(|error| leader.with_output(error))?;
         }
         println!(
@@ -93,10 +93,10 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 }
 
 /// Asks for `/livez` until an error, and keeps the `longest` time for a response.
-async fn probe(port: u16, longest: &mut Duration) -> std::result::Result<(), Failure> {
+async fn probe(api: Endpoint, longest: &mut Duration) -> std::result::Result<(), Failure> {
     loop {
         let began = Instant::now();
-        aspen::Client::connect(port).await?.alive().await?;
+        aspen::Client::connect(api).await?.alive().await?;
         *longest = began.elapsed().max(*longest);
         sleep(PROBE_INTERVAL).await;
     }

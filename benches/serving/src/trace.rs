@@ -51,7 +51,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             ..Wrapping::default()
         };
         let server = Server::start_wrapped(&bench.programs, peer, &dir, &wrapping)?;
-        let mut client = Client::connect_when_ready(peer, server.port)
+        let mut client = Client::connect_when_ready(peer, server.api)
             .await
             .map_err(|error| server.with_output(error))?;
         let shape = Shape {

@@ -142,9 +142,9 @@ async fn round(bench: &Bench, peer: Peer, note: &mut impl FnMut(&str, f64)) -> R
 
 /// From the sending of each put until its event, sorted.
 async fn delays(leader: &Server, watched: &Server) -> Measured<Vec<Duration>> {
-    Client::connect_when_ready(watched.peer, watched.port).await?;
-    let mut client = Client::connect(leader.peer, leader.port).await?;
-    let mut watcher = Watcher::start(watched.peer, watched.port, "key-").await?;
+    Client::connect_when_ready(watched.peer, watched.api).await?;
+    let mut client = Client::connect(leader.peer, leader.api).await?;
+    let mut watcher = Watcher::start(watched.peer, watched.api, "key-").await?;
     let mut delays = Vec::new();
     for n in 0..1000 {
         let (pair, began) = (SHAPE.pair(n, 0), Instant::now());
@@ -158,7 +158,7 @@ async fn delays(leader: &Server, watched: &Server) -> Measured<Vec<Duration>> {
 async fn watchers(server: &Server, prefix: impl Fn(u64) -> String) -> Measured<Vec<Watcher>> {
     let mut all = Vec::new();
     for n in 0..WATCHERS {
-        all.push(Watcher::start(server.peer, server.port, &prefix(n)).await?);
+        all.push(Watcher::start(server.peer, server.api, &prefix(n)).await?);
     }
     Ok(all)
 }
@@ -177,7 +177,7 @@ async fn fan_out(server: &Server) -> Measured<f64> {
     }
     let began = Instant::now();
     for id in 0..CONNECTIONS {
-        let mut client = Client::connect(server.peer, server.port).await?;
+        let mut client = Client::connect(server.peer, server.api).await?;
         tasks.spawn(async move {
             for n in 0..PUTS / CONNECTIONS {
                 client.put(&SHAPE.pair(id, n)).await?;
@@ -195,7 +195,7 @@ async fn fan_out(server: &Server) -> Measured<f64> {
 
 /// Writes keys in no order, whose ttls end within one second. Returns when that second begins.
 async fn until_many_are_due(server: &Server) -> Measured<(Watcher, Instant)> {
-    let mut client = aspen::Client::connect(server.port).await?;
+    let mut client = aspen::Client::connect(server.api).await?;
     let keys = Vec::from_iter((0..EXPIRING).map(|n| format!("ttl-{:06}", n * 7919 % EXPIRING)));
     let due = Instant::now() + Duration::from_secs(10);
     for keys in keys.chunks(1000) {
@@ -204,7 +204,7 @@ async fn until_many_are_due(server: &Server) -> Measured<(Watcher, Instant)> {
             .ok_or("the keys took too long to write")?;
         client.put_all_for(keys, left.as_secs() + 1).await?;
     }
-    let watcher = Watcher::start(server.peer, server.port, "ttl-").await?;
+    let watcher = Watcher::start(server.peer, server.api, "ttl-").await?;
     tokio::time::sleep_until(due.into()).await;
     Ok((watcher, due))
 }

@@ -7,13 +7,14 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, stream};
+use super::{Endpoint, Failure, stream, tls};
 use crate::data::Pair;
 
 /// One connection.
 pub(crate) struct Client {
     requests: SendRequest<Full<Bytes>>,
     host: String,
+    authorization: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -47,13 +48,17 @@ struct Read {
 }
 
 impl Client {
-    pub(crate) async fn connect(port: u16) -> Result<Self, Failure> {
-        let (requests, connection) = handshake(stream(port).await?).await?;
-        // A connection error shows up in the requests.
-        tokio::spawn(connection);
+    pub(crate) async fn connect(api: Endpoint) -> Result<Self, Failure> {
+        let stream = stream(api.port).await?;
+        let requests = if api.is_secured {
+            start_http(tls::connect(stream).await?).await?
+        } else {
+            start_http(stream).await?
+        };
         Ok(Self {
             requests,
-            host: format!("127.0.0.1:{port}"),
+            host: format!("127.0.0.1:{}", api.port),
+            authorization: api.is_secured.then(|| format!("Bearer {}", tls::TOKEN)),
         })
     }
 
@@ -179,6 +184,9 @@ impl Client {
             .method(method)
             .uri(path)
             .header("host", &self.host);
+        if let Some(authorization) = &self.authorization {
+            request = request.header("authorization", authorization);
+        }
         if !body.is_empty() {
             request = request.header("content-type", "application/json");
         }
@@ -186,6 +194,15 @@ impl Client {
         let request = request.body(Full::from(body))?;
         Ok(self.requests.send_request(request).await?)
     }
+}
+
+async fn start_http(
+    stream: impl hyper::rt::Read + hyper::rt::Write + Send + Unpin + 'static,
+) -> Result<SendRequest<Full<Bytes>>, Failure> {
+    let (requests, connection) = handshake(stream).await?;
+    // A connection error shows up in the requests.
+    tokio::spawn(connection);
+    Ok(requests)
 }
 
 /// The whole body of a response, which hyper has read up to its declared length.

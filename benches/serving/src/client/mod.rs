@@ -3,6 +3,7 @@
 
 pub(crate) mod aspen;
 mod etcd;
+pub(crate) mod tls;
 pub(crate) mod watcher;
 
 use std::time::Duration;
@@ -20,6 +21,14 @@ pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// How long a server may take until it serves; a large store is recovered or migrated.
 const READY_WITHIN: Duration = Duration::from_secs(600);
 
+/// Where a server takes requests, on the loopback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Endpoint {
+    pub(crate) port: u16,
+    /// Whether it needs TLS and a token. Only [`aspen::Client`] has them.
+    pub(crate) is_secured: bool,
+}
+
 /// One connection, kept alive.
 pub(crate) enum Client {
     Aspen(aspen::Client),
@@ -27,22 +36,21 @@ pub(crate) enum Client {
 }
 
 impl Client {
-    /// Connects to the server at that port of the loopback.
-    pub(crate) async fn connect(peer: Peer, port: u16) -> Result<Self, Failure> {
+    pub(crate) async fn connect(peer: Peer, api: Endpoint) -> Result<Self, Failure> {
         Ok(match peer {
-            Peer::Etcd => Self::Etcd(etcd::Client::connect(port).await?),
+            Peer::Etcd => Self::Etcd(etcd::Client::connect(api.port).await?),
             Peer::Sqlite | Peer::Redb | Peer::Baseline => {
-                Self::Aspen(aspen::Client::connect(port).await?)
+                Self::Aspen(aspen::Client::connect(api).await?)
             }
         })
     }
 
     /// Waits until the server serves.
-    pub(crate) async fn connect_when_ready(peer: Peer, port: u16) -> Result<Self, Failure> {
+    pub(crate) async fn connect_when_ready(peer: Peer, api: Endpoint) -> Result<Self, Failure> {
         let began = Instant::now();
         loop {
             let connected = async {
-                let mut client = Self::connect(peer, port).await?;
+                let mut client = Self::connect(peer, api).await?;
                 match &mut client {
                     Self::Aspen(client) => client.ready().await?,
                     Self::Etcd(client) => drop(client.get("nothing").await?),

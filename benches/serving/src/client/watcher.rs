@@ -9,7 +9,7 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::TokioExecutor;
 use prost::Message as _;
 
-use super::{Failure, stream};
+use super::{Endpoint, Failure, stream};
 use crate::server::Peer;
 
 #[derive(prost::Message)]
@@ -40,8 +40,8 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     /// Returns once the server has confirmed the watch. Keys and values must have no `{` or `[`.
-    pub(crate) async fn start(peer: Peer, port: u16, prefix: &str) -> Result<Self, Failure> {
-        let io = stream(port).await?;
+    pub(crate) async fn start(peer: Peer, api: Endpoint, prefix: &str) -> Result<Self, Failure> {
+        let io = stream(api.port).await?;
         let response = if peer == Peer::Etcd {
             let (mut requests, connection) = http2::handshake(TokioExecutor::new(), io).await?;
             tokio::spawn(connection);
@@ -56,10 +56,12 @@ impl Watcher {
                 &message,
             ]
             .concat();
-            let request =
-                Request::post(format!("http://127.0.0.1:{port}/etcdserverpb.Watch/Watch"))
-                    .header("content-type", "application/grpc")
-                    .header("te", "trailers");
+            let request = Request::post(format!(
+                "http://127.0.0.1:{}/etcdserverpb.Watch/Watch",
+                api.port
+            ))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
             requests
                 .send_request(request.body(Full::<Bytes>::from(body))?)
                 .await?

@@ -45,7 +45,7 @@ impl Commands {
 
     /// A command of `aspenctl` that asks `node`.
     pub(super) async fn ctl_at(&self, node: &Server, arguments: &[&str]) -> Result<Value> {
-        let endpoint = format!("--endpoint=http://127.0.0.1:{}", node.port);
+        let endpoint = format!("--endpoint=http://127.0.0.1:{}", node.api.port);
         let mut words = vec![endpoint.as_str(), TIMEOUT];
         words.extend(arguments);
         node.while_running(self.ctl(&words)).await
@@ -81,7 +81,7 @@ impl Commands {
 /// Sends a request whose response is a short JSON object.
 pub(super) async fn ask(node: &Server, method: Method, path: &str) -> Result<Value> {
     let request = async {
-        let mut client = aspen::Client::connect(node.port).await?;
+        let mut client = aspen::Client::connect(node.api).await?;
         client.drain(method, path).await
     };
     let (_, body) = request.await.map_err(|error| node.with_output(error))?;

@@ -309,7 +309,7 @@ fn require(what: &str, report: &Value, expected: &Value) -> Result<()> {
 
 /// Waits until `node` serves.
 async fn connect(node: &Server) -> Result<Client> {
-    let ready = Client::connect_when_ready(node.peer, node.port);
+    let ready = Client::connect_when_ready(node.peer, node.api);
     node.while_running(ready).await
 }
 
