@@ -14,6 +14,7 @@ const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 const FOREIGN: &[&str] = &[
     "--allow-downgrades",
     "--base",
+    "--baseline",
     "--bench",
     "--cacert",
     "--configure",
@@ -31,8 +32,10 @@ const FOREIGN: &[&str] = &[
     "--manifest-path",
     "--name",
     "--no-install-recommends",
+    "--node",
     "--now",
     "--parents",
+    "--pgo",
     "--pipe",
     "--quick",
     "--reference",
