@@ -31,17 +31,21 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: .ci/run
-      - name: Build the packages and the image
+      - name: Train the node, and test the package that is built with its profile
+        if: github.ref_type == 'tag'
+        run: .ci/run --release release-package
+      - name: Build all packages and the image with that profile
         if: github.ref_type == 'tag'
         env:
           BUILDAH_ISOLATION: chroot
         run: |
           apt-get -qq install --no-install-recommends podman
-          packaging/build deb rpm image
+          packaging/build --pgo="$(echo target/packages/*.profdata)" deb rpm image
           podman save --output target/packages/aspen-image.tar localhost/aspen
       - uses: actions/upload-artifact@v6
         if: github.ref_type == 'tag'
         with:
           name: packages
+          # With the profile, which others need to reproduce the packages.
           path: target/packages/aspen*
           if-no-files-found: error
