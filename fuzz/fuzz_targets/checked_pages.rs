@@ -5,7 +5,8 @@
 use libfuzzer_sys::fuzz_target;
 
 mod sealed_file;
+mod seeds;
 
-fuzz_target!(|bytes: &[u8]| {
+fuzz_target!(init: seeds::write(sealed_file::changed_fields()), |bytes: &[u8]| {
     aspen::format::fuzz_cursor(sealed_file::changed_by(bytes));
 });

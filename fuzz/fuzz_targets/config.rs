@@ -6,7 +6,31 @@ use std::path::Path;
 use aspen::config::Overrides;
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| {
+mod seeds;
+
+/// Each setting of the packaged file in its section, all of them together, and the legacy files.
+fn files() -> Vec<String> {
+    let packaged = seeds::text("packaging/config.toml");
+    let (mut files, mut all, mut section) = (Vec::new(), String::new(), "");
+    for line in packaged.lines().filter(|line| !line.starts_with("# ")) {
+        let line = line.trim_start_matches('#');
+        all += &format!("{line}\n");
+        if line.starts_with('[') {
+            section = line;
+        } else if !line.is_empty() {
+            files.push(format!("{section}\n{line}\n"));
+        }
+    }
+    files.push(all);
+    files.extend(seeds::texts("tests/fixtures/recorded/settings", ".toml"));
+    files
+}
+
+fuzz_target!(init: seeds::write(files()), |bytes: &[u8]| {
+    // These settings would have it read files of this machine.
+    if bytes.windows(5).any(|it| it.eq_ignore_ascii_case(b"_file")) {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("config.toml");
     std::fs::write(&file, bytes).expect("a file");

@@ -5,10 +5,28 @@ use aspen::raft::KeyChange;
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
 
+mod seeds;
+
 /// A query, a `Last-Event-ID`, and keys with a value and its padding.
 type Input<'a> = (&'a str, &'a [u8], Vec<(String, Option<String>, bool)>);
 
-fuzz_target!(|input: Input<'_>| {
+/// An [`Input`] has its texts and flags in front, and the lengths of the texts at its end, backwards.
+fn watches() -> impl Iterator<Item = Vec<u8>> {
+    let watches = [
+        ("prefix=config/&wait=5", "", false),
+        ("key=color&after=3", "", true),
+        ("prefix=", "6", false),
+    ];
+    watches.into_iter().map(|(query, id, is_long)| {
+        let (key, value) = ("config/color", "grün\r\n\"blue\"");
+        let mut input = format!("{query}{id}\x01{key}\x01{value}").into_bytes();
+        input.extend([u8::from(is_long), 0]);
+        input.extend([value, key, id, query].map(|it| u8::try_from(it.len()).expect("short")));
+        input
+    })
+}
+
+fuzz_target!(init: seeds::write(watches()), |input: Input<'_>| {
     let (query, last_event_id, changes) = input;
     let changes = changes
         .into_iter()

@@ -6,7 +6,23 @@ use aspen::format::limits;
 use aspen::http::input;
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| {
+mod seeds;
+
+/// The bodies that the manual sends with curl, a batch, and two values of `Idempotency-Key`.
+fn bodies() -> Vec<String> {
+    let manual = seeds::texts("docs/develop", ".md").concat();
+    let sent = manual.split("-d '").skip(1);
+    let sent = sent.filter_map(|rest| rest.split('\'').next());
+    let others = [
+        r#"{"set":[{"key":"a","value":"1"},{"key":"b","value":"2","ttl":5}],"delete":["c"]}"#,
+        r#"{"value":"new","expect":"old"}"#,
+        r#""order \"7\"""#,
+        "order-7",
+    ];
+    Vec::from_iter(sent.chain(others).map(str::to_owned))
+}
+
+fuzz_target!(init: seeds::write(bodies()), |bytes: &[u8]| {
     let fits = |key: &str, value: &str| {
         !key.is_empty()
             && key.len() <= limits::MAX_KEY_BYTES

@@ -4,7 +4,17 @@
 use aspen::http::{input, limits};
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|text: &str| {
+mod seeds;
+
+const TARGETS: [&str; 5] = [
+    "config/gr%C3%BCn%2Fblue",
+    "prefix=config/&after=config/a+b&limit=10",
+    "consistency=stale&max_lag=5",
+    "consistency=linearizable",
+    "verbose=true",
+];
+
+fuzz_target!(init: seeds::write(TARGETS), |text: &str| {
     let _ = input::key(&format!("/api/kv/{text}"));
     let _ = (input::consistency(Some(text)), input::verbose(Some(text)));
     if let Ok((range, _)) = input::range(Some(text)) {

@@ -7,9 +7,20 @@ use std::path::Path;
 use aspen::config::Overrides;
 use libfuzzer_sys::fuzz_target;
 
+mod seeds;
+
 const COOKIE: &str = "a-password-of-the-cluster";
 
-fuzz_target!(|text: &str| {
+/// The settings of legacy nodes. The cookie is left out, because each input gets one.
+fn recorded() -> impl Iterator<Item = String> {
+    let files = [".toml", ".env"].map(|it| seeds::texts("tests/fixtures/recorded/settings", it));
+    files.into_iter().flatten().map(|text| {
+        let lines = text.split_inclusive('\n');
+        lines.filter(|line| !line.starts_with("cookie")).collect()
+    })
+}
+
+fuzz_target!(init: seeds::write(recorded()), |text: &str| {
     // These settings would have it read files of this machine.
     if text.to_lowercase().contains("_file") || text.contains(COOKIE) {
         return;

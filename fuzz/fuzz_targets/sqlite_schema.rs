@@ -5,7 +5,13 @@ use libfuzzer_sys::fuzz_target;
 
 #[path = "../../tests/migration/corruption/schema_changes.rs"]
 mod schema_changes;
+mod seeds;
 
-fuzz_target!(|changes: &[u8]| {
+/// Each kind of change, at each of the first words of each table.
+fn single_changes() -> impl Iterator<Item = [u8; 4]> {
+    (0..=u8::MAX).map(|n| [n % 5, n % 17, n % 3, n])
+}
+
+fuzz_target!(init: seeds::write(single_changes()), |changes: &[u8]| {
     let _ = schema_changes::check(changes);
 });
