@@ -29,9 +29,9 @@ generate:
 internals:
     RUSTDOCFLAGS='--cfg internals' cargo doc --no-deps --lib --open
 
-# Advisories, licences and sources of all dependencies; needs cargo-deny and the network
+# Advisories, licences and sources of all dependencies; needs the network
 deny:
-    cargo deny check
+    .ci/advisories
 
 # The figures of docs/reference/benchmarks.md: the migration
 bench *arguments:
@@ -42,9 +42,9 @@ bench-serving *arguments:
     cargo build --release --bin aspen-node
     cargo run --release --manifest-path benches/serving/Cargo.toml -- {{arguments}}
 
-# One of fuzz/fuzz_targets, for so many seconds; needs cargo-fuzz and a nightly compiler
-fuzz target seconds="60":
-    cargo +nightly fuzz run {{target}} -- -max_total_time={{seconds}} -timeout=60
+# One of fuzz/fuzz_targets, or all of them, for so many seconds each
+fuzz target="" seconds="60":
+    FUZZ_SECONDS={{seconds}} .ci/fuzz {{target}}
 
 # Changes of the code that copies, verifies and decides which no test notices; needs cargo-mutants, and hours
 mutants *arguments:
@@ -52,16 +52,28 @@ mutants *arguments:
 
 # The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --profile soak --test integration linearizability:: -- --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --test integration linearizability::nodes_of_two_releases -- --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --profile soak --test simulation -- --include-ignored --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration migration::recorded::dry_run
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --lib -- storage::tests::faults storage::tests::salvage
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration corruption::seeded
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration corruption::wrong_responses
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration lost_wal::no_batch
-    ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration node::api::event_source
-    packaging/build --profile dev && ASPEN_TEST_EXHAUSTIVE=1 cargo test --test integration packages::procedures::interruptions
+    #!/bin/bash
+    set -euo pipefail
+    export ASPEN_TEST_SEED=${ASPEN_TEST_SEED:-$(date +%s)} ASPEN_TEST_EXHAUSTIVE=1
+    mkdir -p target
+    # Fails if no test has run, as after a rename, or if the machine lacks what they need.
+    some_tests() {
+      echo "== ASPEN_TEST_SEED=$ASPEN_TEST_SEED cargo test $*"
+      cargo test "$@" | tee target/soak.log
+      grep -aq '^test result: ok\. [1-9]' target/soak.log || { echo 'No test has run.' >&2; exit 1; }
+    }
+    ASPEN_TEST_SOAK_MINUTES={{minutes}} some_tests --profile soak --test integration linearizability:: -- --nocapture
+    ASPEN_TEST_SOAK_MINUTES={{minutes}} some_tests --test integration linearizability::nodes_of_two_releases -- --nocapture
+    ASPEN_TEST_SOAK_MINUTES={{minutes}} some_tests --profile soak --test simulation -- --include-ignored --nocapture
+    some_tests --profile soak --test integration migration::recorded::dry_run
+    some_tests --lib storage::tests::faults
+    some_tests --lib storage::tests::salvage
+    some_tests --profile soak --test integration corruption::seeded
+    some_tests --profile soak --test integration corruption::wrong_responses
+    some_tests --profile soak --test integration lost_wal::no_batch
+    some_tests --profile soak --test integration node::api::event_source
+    packaging/build --profile dev
+    some_tests --test integration packages::procedures::interruptions
 
 # A Debian package and an RPM, into target/packages
 package:

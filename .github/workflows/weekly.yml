@@ -1,0 +1,57 @@
+# Only wraps .ci/run and `just soak`. New checks belong in those.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [advisories, public-api, fuzz]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      # The fuzz targets keep their files in /dev/shm.
+      options: --shm-size=4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # public-api takes the previous release from its commit.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: .ci/run --release ${{ matrix.stage }}
+      - uses: actions/upload-artifact@v6
+        if: failure() && matrix.stage == 'fuzz'
+        with:
+          name: fuzz-findings
+          path: |
+            target/fuzz/*/findings
+            target/fuzz/*/*.log
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    # ci.yml gives the reasons for these settings.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --cgroupns=host --init
+      volumes:
+        - /dev:/dev
+        - /tmp
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: .ci/run --install
+      - run: tests/previous-release build
+      - run: cargo install --locked --debug just@1.48.1
+      - run: just soak
