@@ -27,7 +27,7 @@ find_llvm_profdata() {
 }
 
 # train FILE: writes the profile. Code that the training never runs is optimised for size, so it
-# needs each way in which a node serves.
+# needs each way in which a node serves. Its values have another size than those of the manual's figures.
 train() {
   local node=$pgo_dir/instrumented/$profile/aspen-node work=$pgo_dir/training scenario scenarios=() raw
   # Build scripts are instrumented too. Their counts go to `ignored`.
@@ -41,7 +41,7 @@ train() {
     # There are a thousand watchers.
     ulimit -n "$(ulimit -Hn)"
     LLVM_PROFILE_FILE=$work/%p-%m.profraw cargo run --release --locked --manifest-path benches/serving/Cargo.toml -- \
-      --quick --keys 100000 --caches warm --peers sqlite,baseline --node "$node" --baseline "$node" \
+      --quick --keys 100000 --value-bytes 250 --caches warm --peers sqlite,baseline --node "$node" --baseline "$node" \
       --dir "$work/data" "${scenarios[@]}" >"$pgo_dir/training.log"
   ) || die "the training has failed; its nodes' data and logs are in $work/data"
   raw=("$work"/*.profraw)
