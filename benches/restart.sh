@@ -3,6 +3,7 @@
 # unit under a real systemd. As root:
 #
 #   cargo build --release && benches/restart.sh [KEYS]
+#   NODE=FILE benches/restart.sh [KEYS]    with another build of aspen-node
 #
 # The directory has a state machine with a snapshot, and a Raft log with an entry for each key. A key and
 # its value have 1,021 bytes. The limit is the time to read both files in sequence, also from a cold cache.
@@ -11,6 +12,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 keys=${1:-1000000}
 rounds=3
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
+node=$(realpath -e "${NODE:-$target/release/aspen-node}")
 # The scenario `live` of benches/serving uses the same files.
 source=$target/bench-data/serving/legacy-node-$keys
 data=$target/bench-data/restart
@@ -39,7 +41,7 @@ for _ in $(seq $rounds); do
   mkdir "$data"
   # A migration never writes to its sources.
   ln "$source"/*.redb "$data"
-  "$rig" boot node --bind="$data:/var/lib/aspen" --bind-ro="$target/release/aspen-node:/usr/bin/aspen-node" \
+  "$rig" boot node --bind="$data:/var/lib/aspen" --bind-ro="$node:/usr/bin/aspen-node" \
     --bind-ro="$PWD/systemd/aspen-node.service:/etc/systemd/system/aspen-node.service"
   "$rig" exec node sh -ec 'useradd --system aspen; chown -R aspen: /var/lib/aspen'
   restart=$(cold "$rig" exec node systemctl restart aspen-node)
