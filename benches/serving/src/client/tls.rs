@@ -8,7 +8,7 @@ use rcgen::{CertifiedKey, KeyPair};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::Failure;
@@ -37,7 +37,9 @@ pub(super) async fn connect(
 ) -> Result<TokioIo<TlsStream<TcpStream>>, Failure> {
     let mut roots = RootCertStore::empty();
     roots.add(IDENTITY.cert.der().clone())?;
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    #[expect(deprecated, reason = "the node has no post-quantum algorithms either")]
+    let provider = Arc::new(ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
