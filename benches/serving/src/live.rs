@@ -90,7 +90,9 @@ fn memory_row(what: &str, server: &Server) -> Result<()> {
 
 impl Case<'_> {
     async fn print(&self) -> Result<()> {
-        let (server, offline) = self.start(&self.fresh_dir()?, "offline").await?;
+        let dir = self.fresh_dir()?;
+        until_disk_is_calm(&dir)?;
+        let (server, offline) = self.start(&dir, "offline").await?;
         row("offline: first write and read", offline, offline);
         memory_row("offline", &server)?;
         let (servers, put) = ([&server], Request::Put);
