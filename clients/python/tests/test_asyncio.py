@@ -5,11 +5,10 @@ import inspect
 import subprocess
 import sys
 import threading
-from contextlib import suppress
 from unittest import IsolatedAsyncioTestCase, mock
 
 import aspen_client
-from aspen_client import AsyncClient, Batch, Conflict, Unavailable
+from aspen_client import AsyncClient, Batch, Unavailable
 from both_clients import WithClient
 from servers import LONG, Proxy, empty_node
 
@@ -239,10 +238,12 @@ class Shutdown(BehindProxy):
 class Queue(BehindProxy):
     @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 0)
     async def test_locks_watches_and_mirrors_do_not_wait_in_the_queue(self):
+        is_freed = threading.Event()
+
         def free_the_lock(request, forward):
-            if "key=l&after" in request.path:
-                with suppress(Conflict):
-                    self.node.client.delete("l", expect="another holder")
+            if "key=l&after" in request.path and not is_freed.is_set():
+                is_freed.set()
+                self.node.client.delete("l")
             return forward()
 
         async def use_all():

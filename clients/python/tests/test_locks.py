@@ -5,7 +5,6 @@ import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from unittest import mock
 
 from aspen_client import Batch, Conflict, LockLost, Unavailable
@@ -149,11 +148,15 @@ class Locks(WithClient):
         self.assertTrue(lock.wait_lost(LONG))
 
     def test_a_waiter_polls_if_the_nodes_have_no_room_for_its_watch(self):
+        is_freed = threading.Event()
+
         def refuse_watches(request, forward):
             if not request.path.startswith("/api/watch"):
                 return forward()
-            with suppress(Conflict):
-                self.client.delete("l", expect="another holder")
+            # Only once, because the holder's watch can outlast this test.
+            if not is_freed.is_set():
+                is_freed.set()
+                self.client.delete("l")
             return 429, {}, b'{"error": {"code": "too_many_watchers", "message": ""}}'
 
         self.client.put("l", "another holder")
