@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::packages::artifacts::{self, Kind};
+use common::disk::is_root;
 use common::has;
 use common::rig::text;
 
@@ -67,15 +68,17 @@ fn the_same_programs_make_the_same_packages_byte_for_byte_anywhere_and_at_any_ti
     let [Some(_), Some(_)] = [Kind::Deb, Kind::Rpm].map(artifacts::package) else {
         return;
     };
-    if !has(&["faketime"]) {
+    if !has(&["faketime"]) || !is_root("a build by another user") {
         return;
     }
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (here, elsewhere) = (dir.path().join("here"), dir.path().join("some/where/else"));
     let one = make(&here, "build env");
+    // This user has no privileges, but can read the clone and the toolchain.
     let two = make(
         &elsewhere,
-        "umask 077; export TZ=Asia/Tokyo NO_FAKE_STAT=1; build faketime '2031-02-03 04:05:06'",
+        "umask 077; export TZ=Asia/Tokyo NO_FAKE_STAT=1
+         build unshare --map-user=1000 --map-group=1000 faketime '2031-02-03 04:05:06'",
     );
     assert!(
         one.len() > 2 && one.keys().eq(two.keys()),
