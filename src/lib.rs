@@ -63,8 +63,8 @@ pub use self::{
     os::exit::Exit,
 };
 
-// The rest serves Aspen's own programs; docs/internals/design.md has its map. What a release has made public
-// stays public. `just internals` shows its documentation.
+// The rest serves Aspen's own programs; docs/internals/design.md has its map. It can change in any release.
+// `just internals` shows its documentation.
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod config;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]

@@ -1,6 +1,5 @@
-//! Programs that use the previous release's Python library keep working. `tests/previous-release check`
-//! compiles that release's Rust examples and tests with this Rust library, and its `aspenctl` runs its
-//! Rust library against this node.
+//! Programs that use the previous release's Python library keep working. That release's `aspenctl`
+//! runs its Rust library against this node.
 
 use std::path::{Path, PathBuf};
 
