@@ -4,6 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
+
 #[derive(Default)]
 pub(super) struct RunState {
     /// Set once openraft runs.
@@ -11,8 +13,10 @@ pub(super) struct RunState {
     /// The entries that the starts of a single node have written since its last write, up to that
     /// of this start: see `start::only_voter`.
     pub(super) resume_entries: OnceLock<RangeInclusive<u64>>,
-    /// Set while this node contacts the other initial members. It starts no election meanwhile.
+    /// Set while this node waits for the other initial members. It starts no election meanwhile.
     pub(super) forming_cluster: AtomicBool,
+    /// For which of them this node waits, once it has asked them.
+    pub(super) formation_wait: Mutex<Option<String>>,
     /// Set when the node is asked to stop: no write waits for a lock any longer.
     pub(super) about_to_stop: AtomicBool,
     /// Set when the node stops: no operation is retried any longer.

@@ -3,13 +3,16 @@
 mod aspenctl;
 mod departing_clients;
 mod emptied_founder;
+mod formation;
 mod lagging_members;
+mod late_writes;
 mod legacy_clusters;
 mod live_migration;
 mod members_differ;
 mod missing_raft_log;
 mod problem_reports;
 mod python_example;
+mod replaced_clusters;
 mod replication;
 mod restore;
 mod rust_client;

@@ -85,7 +85,8 @@ pub struct RaftStatus {
     /// How far this node is behind its cluster, if entries wait for seconds to be applied.
     pub(crate) behind: Option<String>,
     pub(crate) integrity: Integrity,
-    /// One error for each member to which the last connection attempt failed.
+    /// For whom a new cluster waits, and one error for each member to which the last connection
+    /// attempt failed.
     pub peer_errors: Vec<String>,
     /// How this node's cluster was founded, if it was founded on the data of another cluster.
     pub recovery: Option<RecoveryRecord>,
@@ -188,6 +189,11 @@ impl Node {
         self.0.context.peers.replication_stall()
     }
 
+    /// For which initial members this node waits before it forms a cluster, if it does.
+    pub(crate) fn formation_wait(&self) -> Option<String> {
+        self.0.context.condition.run.formation_wait.lock().clone()
+    }
+
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> RaftStatus {
@@ -211,6 +217,7 @@ impl Node {
             Some(_) => "learner",
         };
         let level = self.0.context.state_machine.applied().feature_level;
+        let failures = node.context.peers.failures();
         RaftStatus {
             node_id: node.options.id,
             cluster_id: local.cluster.agreed_id().unwrap_or_default(),
@@ -255,7 +262,7 @@ impl Node {
             stalled: health
                 .unresponsive()
                 .map(|reason| gate.with_node_id(reason)),
-            peer_errors: node.context.peers.failures(),
+            peer_errors: Vec::from_iter(self.formation_wait().into_iter().chain(failures)),
             difference: node.service.comparison.difference(is_member),
             integrity: self.integrity(),
             behind: node.lag.behind(),

@@ -1,4 +1,9 @@
 //! Forms a cluster of the nodes that `cluster.initial_members` names, at their first start.
+//!
+//! A node without entries stands for election only after all other initial members have answered that
+//! they have applied none either. A majority is not enough: it may be the members that have lost their
+//! disks, while the one with the data is down. Such a node still votes, so a member with data, legacy
+//! data included, needs only a majority.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,14 +11,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+
 use super::checks;
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
+use crate::format::wire::peer::{Answer, Call};
 use crate::fs::durable;
+use crate::migration::planner::messages::ids;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::cluster_view::new_cluster_id;
-use crate::raft::network::Peers;
+use crate::raft::network::{CONNECT_TIME, Peers};
 use crate::raft::options::Options;
+use crate::raft::run_state::RunState;
 use crate::raft::start_error::StartError;
 use crate::raft::store::log_storage::LogStore;
 use crate::raft::store::state_machine::Raft;
@@ -21,6 +32,8 @@ use crate::telemetry::events;
 
 /// Only a report waits for the call, so it need not be frequent.
 const CALL_BACK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two rounds of questions to the initial members.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Writes the first entry, the membership, and returns the members. Each initial member writes its
 /// own entry; the first leader's entry replaces the others. openraft's `initialize` is not used:
@@ -95,8 +108,8 @@ impl Formation {
         });
     }
 
-    /// Spawns a task that contacts the initial members and then starts the first election. If one
-    /// of them belongs to another cluster, the task fences this node instead.
+    /// Spawns a task that waits for the initial members and then starts the first election. If one
+    /// of them belongs to another cluster at the first contact, the task fences this node instead.
     pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
         let condition = Arc::clone(&self.condition);
@@ -104,21 +117,80 @@ impl Formation {
         peers.local().cluster.set_members(Some(0), members.clone());
         condition.run.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
-            let fenced = peers.handshake_with_initial_members(&members).await;
-            if let Some(reason) = &fenced {
-                peers.local().cluster.fence(reason);
-            }
-            condition
-                .run
-                .forming_cluster
-                .store(false, Ordering::Relaxed);
-            if fenced.is_none() {
+            let run = &condition.run;
+            let stands = match peers.handshake_with_initial_members(&members).await {
+                Some(reason) => {
+                    peers.local().cluster.fence(&reason);
+                    false
+                }
+                None => tokio::select! {
+                    biased;
+                    () = until_led(&raft) => false,
+                    are_empty = until_all_are_empty(&peers, &members, run) => are_empty,
+                },
+            };
+            *run.formation_wait.lock() = None;
+            run.forming_cluster.store(false, Ordering::Relaxed);
+            if stands {
                 // `true` asks for a pre-vote, which fails if the other nodes already have a leader.
                 // The call returns an error only if this node is stopping.
                 let _ = raft.trigger().elect(true).await;
             }
         });
     }
+}
+
+/// Resolves once a leader has sent this node an entry, or the node stops.
+async fn until_led(raft: &Raft) {
+    let mut changes = raft.metrics();
+    while changes.borrow_watched().last_log_index.unwrap_or(0) == 0 {
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Asks the other `members` until all answer that they are empty. Returns `false` if this node is fenced.
+async fn until_all_are_empty(
+    peers: &Peers,
+    members: &BTreeMap<u64, String>,
+    run: &RunState,
+) -> bool {
+    let local = peers.local();
+    while local.cluster.fenced().is_none() {
+        let others = members.iter().filter(|(id, _)| **id != local.id());
+        let asked = others.map(|(id, address)| async move {
+            (
+                *id,
+                peers
+                    .call(*id, address, &Call::Condition, CONNECT_TIME)
+                    .await,
+            )
+        });
+        let (mut silent, mut with_data) = (Vec::new(), Vec::new());
+        for (id, answer) in join_all(asked).await {
+            match answer {
+                Ok(Answer::Condition(condition)) => with_data.extend(condition.applied.map(|_| id)),
+                _ => silent.push(id),
+            }
+        }
+        let wait = match (&with_data[..], &silent[..]) {
+            ([], []) => return true,
+            ([], _) => format!(
+                "Waiting for node {}: a new cluster forms only when all initial members have answered",
+                ids(&silent)
+            ),
+            _ => format!(
+                "Waiting for a leader: this node is empty, but node {} has data",
+                ids(&with_data)
+            ),
+        };
+        if run.formation_wait.lock().replace(wait.clone()).as_ref() != Some(&wait) {
+            tracing::info!(target: "aspen::raft::cluster_formation", "{wait}");
+        }
+        tokio::time::sleep(ASK_INTERVAL).await;
+    }
+    false
 }
 
 /// Warns that this node is the only member, if its configuration names other nodes. Either this
@@ -134,9 +206,9 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = own,
         "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If the \
-         data of node {own} is not needed, stop it, move the files in {} away, and start all \
-         nodes again. Otherwise start the other nodes with cluster.join = true, and add them: \
-         `aspenctl members add`",
+         data of node {own} is not needed, stop it, move the files in {} away, create the file \
+         start-empty there, and start all nodes again. Otherwise start the other nodes with \
+         cluster.join = true, and add them: `aspenctl members add`",
         others.join(", "),
         durable::parent(log).display()
     );

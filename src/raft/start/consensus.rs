@@ -13,7 +13,7 @@ use super::cluster_formation::{
     Formation, form, provisional_id, warn_of_missing_members, warn_of_other_cluster,
 };
 use super::force_new_cluster::{self, RecoveryRecord};
-use super::index_jump::replay_and_jump;
+use super::index_jump::{Founding, replay_and_jump};
 use super::only_voter::lead_if_only_voter;
 use crate::format::advice::NEEDS_NEW_ID;
 use crate::format::entry::{Entry, Payload};
@@ -57,6 +57,7 @@ pub(crate) struct OpenedLog {
     pub(crate) cluster: Option<String>,
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
     pub(crate) recovery: Option<RecoveryRecord>,
+    pub(crate) founding: Option<Founding>,
     /// The corruption of the state machine that the checks have met.
     pub(crate) corruption: Option<String>,
 }
@@ -128,8 +129,15 @@ pub(crate) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
+    let recovery = force_new_cluster::recovery(&log)?;
     Ok(OpenedLog {
-        recovery: force_new_cluster::recovery(&log)?,
+        founding: Founding::read(
+            &log,
+            recorded.as_ref(),
+            recovery.as_ref(),
+            &options.predecessors,
+        )?,
+        recovery,
         is_unwritten: !has_keys && is_unwritten(&log, &applied)?,
         has_keys,
         log,
@@ -276,8 +284,10 @@ pub(crate) async fn peers(
                 .cluster
                 .set_id(&identity.cluster_id, identity.provisional);
         }
-        if let Some(reason) = records::orphaned(&log)? {
-            local.cluster.fence(&reason);
+        match records::orphaned(&log)? {
+            Some(reason) if records::is_superseded(&log)? => local.cluster.supersede(&reason),
+            Some(reason) => local.cluster.fence(&reason),
+            None => {}
         }
         Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
     });
@@ -327,7 +337,7 @@ impl Startup {
         };
         let mut adapter = self.adapter;
         let bootstrapped = opened.recorded.as_ref().and_then(|it| it.since);
-        replay_and_jump(&mut adapter, bootstrapped)
+        replay_and_jump(&mut adapter, opened.founding)
             .await
             .map_err(|error| match error.downcast() {
                 Ok(corrupt @ StorageError::Source(_)) => corrupt.into(),
@@ -414,10 +424,8 @@ async fn establish_identity(
                 Some(other) => return Err(StartError::TwoClusters { own, other }),
                 None => warn_of_missing_members(&options.members, own, path),
             }
-        } else if local.cluster.is_provisional()
-            && log.bounds().last.is_some_and(|last| last.index == 0)
-        {
-            // The cluster has not been formed yet.
+        } else if log.bounds().last.is_some_and(|last| last.index == 0) {
+            // No leader has reached this node yet, even if a peer has told it the cluster's ID.
             forming.spawn_first_election(addresses(membership(raft).await?));
         }
         return Ok(has_entries);

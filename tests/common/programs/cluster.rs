@@ -152,6 +152,19 @@ impl Cluster {
         }
     }
 
+    /// Removes the data of node `id`, and its record of its cluster.
+    pub fn replace_machine(&self, id: u64) {
+        let data = self.data(id);
+        std::fs::remove_dir_all(&data).unwrap();
+        for name in crate::listing(&self.dir) {
+            let file = self.dir.join(&name);
+            let is_own = |text: String| text.contains(&format!("{data:?}"));
+            if name.starts_with("cluster-id-") && std::fs::read_to_string(&file).is_ok_and(is_own) {
+                std::fs::remove_file(file).unwrap();
+            }
+        }
+    }
+
     /// How often a node's log has `what` in it.
     pub fn logged(&self, id: u64, what: &str) -> usize {
         let log = std::fs::read_to_string(self.log(id)).unwrap_or_default();

@@ -193,6 +193,8 @@ fn summary(own: &OwnService, decision: &JoinDecision) -> FactSheet {
         format!("{unit} is node {id} of the cluster.")
     } else if decision.action == JoinAction::Keep && decision.changes_secret() {
         format!("{unit} runs as node {id}. It reaches only the members that have the new secret.")
+    } else if decision.action == JoinAction::Found {
+        format!("{unit} runs as node {id}. The cluster forms once all of its members run.")
     } else {
         format!("{unit} runs as node {id}. The cluster serves once most of its members do.")
     };
