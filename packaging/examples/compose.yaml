@@ -2,8 +2,8 @@
 # files in ./secrets, and has the procedures. The name of this directory is the name of the project.
 
 x-settings: &settings
-  # An empty node waits to be added, so lost volumes never lead to a second cluster. Only the very first
-  # start has JOIN=false.
+  # An empty node waits to be added, so even the loss of all volumes leads to no new cluster. Only the
+  # very first start has JOIN=false.
   ASPEN_CLUSTER__JOIN: ${JOIN:-true}
   ASPEN_CLUSTER__PEER_LISTEN: 0.0.0.0:7000
   ASPEN_CLUSTER__SECRET_FILE: /secrets/cluster_secret

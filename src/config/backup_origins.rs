@@ -1,11 +1,12 @@
 //! Which node each scheduled backup on this machine came from. `aspenctl backup` records that, and a node
-//! without data reads it.
+//! without data reads it to name the backup to restore.
 //!
 //! Only the user `aspen` may enter the directory of the backups, but a node in the operator's own unit may
 //! have another user. So the records are in a directory that everyone may read. They hold no key or value.
 //!
 //! This is a stored format: see docs/internals/formats.md.
 
+use std::cmp::Reverse;
 use std::io::{BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -56,22 +57,30 @@ impl BackupOrigin {
         system_files::write_file(&file, &text, 0o644, None)
     }
 
-    /// Whether `file` is this backup. A hook may have compressed it, and appended to its name.
-    pub(crate) fn is_of(&self, file: &Path) -> bool {
-        let file = file.to_string_lossy();
-        file.starts_with(&*self.backup.to_string_lossy()) && !file.ends_with(names::TEMPORARY)
+    /// The records whose backups are still there, by the time in their names.
+    pub(crate) fn newest_first(mut records: Vec<Self>) -> Vec<Self> {
+        records.retain(|record| !record.is_removed());
+        records.sort_by_cached_key(|record| {
+            let name = record
+                .backup
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy();
+            Reverse(name.strip_prefix("aspen-2").map(str::to_owned))
+        });
+        records
     }
 
-    /// The present files of this backup. `None` if this process cannot look into their directory.
-    pub(crate) fn files(&self) -> Option<Vec<PathBuf>> {
-        let dir = durable::parent(&self.backup);
-        let names = durable::list(dir).ok()?;
-        let files = names.iter().map(|name| dir.join(name));
-        Some(files.filter(|file| self.is_of(file)).collect())
-    }
-
+    /// False if this process cannot look. A hook may have compressed the backup, and appended to its name.
     fn is_removed(&self) -> bool {
-        self.files().is_some_and(|files| files.is_empty())
+        let own = self
+            .backup
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
+        let is_own = |name: &str| name.starts_with(&*own) && !name.ends_with(names::TEMPORARY);
+        let names = durable::list(durable::parent(&self.backup));
+        names.is_ok_and(|names| !names.iter().any(|name| is_own(&name.to_string_lossy())))
     }
 }
 

@@ -13,9 +13,11 @@
 //! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
 //! - [`rewrite`] records a migration in the file, and sets keys there.
 //! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
-//! - `backup_origins` says which node each scheduled backup came from.
+//! - `cluster_record` says which cluster a node belongs to, and `backup_origins` which node each
+//!   scheduled backup came from.
 //! - `launch` loads the settings of another process, and `translate` those of a legacy node.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fmt;
 use std::io;
@@ -26,6 +28,7 @@ use figment::Figment;
 pub(crate) mod backup_origins;
 mod clients;
 pub(crate) mod cluster_file;
+pub(crate) mod cluster_record;
 mod cross_key_checks;
 mod keys;
 pub(crate) mod known_members;
@@ -147,6 +150,8 @@ pub(crate) struct LoadedConfig {
     pub(crate) settings: Sections,
     /// The file that was read. `None` if no file was named and the default file does not exist.
     pub(crate) file: Option<PathBuf>,
+    /// The configuration file if a secret is written in it, and the files that `KEY_file` names.
+    pub(crate) files_with_secrets: BTreeSet<PathBuf>,
     figment: Figment,
     /// All values from the file, the credentials, the environment and the command line, lowest
     /// precedence first.
@@ -205,6 +210,17 @@ impl LoadedConfig {
     /// Whether a source sets `key`, even to its default value.
     pub(crate) fn is_given(&self, key: &str) -> bool {
         self.given.iter().any(|it| it.path == key)
+    }
+
+    /// The names of the variables that hold secrets.
+    pub(crate) fn secret_variables(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.given.iter().filter(|it| it.key.secret);
+        secrets.filter_map(|fragment| match &fragment.origin {
+            Origin::Environment(name) if !name.to_uppercase().ends_with("_FILE") => {
+                Some(name.as_str())
+            }
+            _ => None,
+        })
     }
 
     /// Whether a key is set that only a node with peers needs, even to its default value.

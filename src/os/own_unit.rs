@@ -4,6 +4,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -32,6 +33,28 @@ pub(crate) fn own_service() -> Option<&'static str> {
         return None;
     }
     enclosing_service()
+}
+
+/// The service that runs this node and no other. A wrapper script may be the node's parent, so an
+/// enclosing service counts if it has the name of a packaged one.
+pub(crate) fn node_service() -> Option<&'static str> {
+    let enclosing = enclosing_service().filter(|unit| unit.split('@').next() == Some("aspen-node"));
+    enclosing.or(own_service())
+}
+
+/// What systemd has loaded for `service` of the settings that decide who can reach a socket. The text
+/// is only for comparisons. `None` if systemd cannot be asked. This waits for another program.
+pub(crate) fn network_settings(service: &str) -> Option<Vec<u8>> {
+    const PROPERTIES: &str = "--property=IPAddressAllow,IPAddressDeny,IPIngressFilterPath,\
+        IPEgressFilterPath,BPFProgram,RestrictNetworkInterfaces,PrivateNetwork,NetworkNamespacePath,\
+        JoinsNamespaceOf,Slice";
+    let output = Command::new("/usr/bin/systemctl")
+        .args(["show", PROPERTIES, "--", &format!("{service}.service")])
+        .env_clear()
+        .stdin(Stdio::null())
+        .output()
+        .ok()?;
+    output.status.success().then_some(output.stdout)
 }
 
 /// The outermost service in `/proc/self/cgroup`. A user's own units are all inside `user@UID`.

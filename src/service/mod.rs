@@ -4,11 +4,13 @@
 //! - `start_steps`, `http_server`, `migration`, `serve`, `stop`: the steps.
 //! - `http_socket`: keeps the API's socket open across a restart.
 //! - `log_replay`: watches the replay of the Raft log.
+//! - `page_checksums`: waits while a database gets them.
 //! - `start_checks`: all checks before the first change, and the dry run that prints their result.
 //! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
 //! - `api_protection`: what other members learn of the configuration.
-//! - `record_members`: keeps the list of members outside the data directory.
+//! - `private_files`: closes the files with data or secrets to other users.
+//! - `record_cluster`, `record_members`: keep the cluster's ID and its members outside the data directory.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error. `failure`: reports that error.
 //!
@@ -22,7 +24,10 @@ mod http_server;
 mod http_socket;
 mod log_replay;
 mod migration;
+mod page_checksums;
+mod private_files;
 mod progress;
+mod record_cluster;
 mod record_members;
 mod reload;
 mod serve;
@@ -150,11 +155,15 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         scrub: settings.raft.scrub(),
         log_keep: settings.raft.log_keep,
         readers: usize::try_from(settings.cluster.sqlite.pool_size).unwrap_or(1),
-        transport: Arc::new(raft::Tcp),
+        transport: match settings.cluster.protection() {
+            Some(_) => Arc::new(raft::Tcp),
+            None => Arc::new(raft::OwnUserTcp),
+        },
         lock_report: raft::LockReport::default(),
         disk: None,
         http: None,
         api_protection: None,
+        predecessors: raft::Predecessors::default(),
         expects_peers: loaded.has_peer_settings(),
         waits_for_leader: false,
     }

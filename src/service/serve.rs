@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, tim
 use super::error::NodeError;
 use super::http_server::HttpServer;
 use super::signals::{Signal, Signals};
-use super::{Lifecycle, OpenStorage, record_members, reload};
+use super::{Lifecycle, OpenStorage, record_cluster, record_members, reload};
 use crate::format::wire::api::responses::without_node_id;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
@@ -49,6 +49,10 @@ impl Lifecycle {
     ) -> Result<(), NodeError> {
         let state_machine = &storage.state_machine;
         let url = &ready.url;
+        let configuration = Arc::clone(&self.configuration);
+        tokio::spawn(blocking(move || {
+            configuration.record_closed_keys(&configuration.loaded.settings.http);
+        }));
         let mut status = ready.line;
         let watchdog = self.notify.watchdog().map(|period| period / 2);
         if let Some(interval) = watchdog {
@@ -75,6 +79,7 @@ impl Lifecycle {
         let mut failed = std::pin::pin!(node.failed());
         let mut first_data = std::pin::pin!(notice_first_data(self.app_state.clone(), node));
         let mut members = std::pin::pin!(record_members::run(&self.configuration.loaded, node));
+        let mut cluster = std::pin::pin!(record_cluster::run(&self.configuration, node));
         loop {
             tokio::select! {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
@@ -89,6 +94,7 @@ impl Lifecycle {
                 error = &mut data_loss => return Err(error),
                 never = &mut first_data => match never {},
                 never = &mut members => match never {},
+                never = &mut cluster => match never {},
                 _ = expiry_checks.tick() => reload::warn_of_expiry(self.settings()),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
@@ -164,7 +170,7 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     }
     let mut notes =
         Vec::from_iter(problem_of(&status).map(|problem| format!("Degraded: {problem}")));
-    notes.extend(what_it_waits_for(&status));
+    notes.extend(node.formation_wait().or_else(|| what_it_waits_for(&status)));
     if let Some(prior_data) = app_state.prior_data() {
         notes.push(format!("Empty, although data was found in {prior_data}"));
     }

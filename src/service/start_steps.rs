@@ -10,7 +10,7 @@ use super::log_replay::{self, ReplayWatcher};
 use super::migration::ReadyToOpen;
 use super::serve::{self, ReadyStatus};
 use super::signals::{Signal, Signals};
-use super::{Lifecycle, OpenStorage, node_options, start_checks};
+use super::{Lifecycle, OpenStorage, node_options, private_files, record_cluster, start_checks};
 use crate::config::settings::Backend;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -164,6 +164,7 @@ impl Lifecycle {
             None => Some(server.address.to_string()),
         };
         options.api_protection = Some(self.configuration.api_protection.subscribe());
+        options.predecessors = record_cluster::predecessors(&self.configuration).await;
         options.waits_for_leader = storage.waits_for_leader;
         let state_machine = Arc::clone(&storage.state_machine);
         let starting = self.start_raft_node(locked.dir(), state_machine, options, signals);
@@ -214,6 +215,7 @@ impl Lifecycle {
         server: &HttpServer,
         signals: &Signals,
     ) -> ReadyStatus {
+        record_cluster::before_serving(&self.configuration, node).await;
         signals.mark_serving();
         self.watchdog.end();
         self.app_state.set(NodePhase::Serving(node.clone()));
@@ -247,6 +249,7 @@ fn open_state_machine(
     dir: &DataDir,
     pool_size: u32,
 ) -> Result<OpenStorage, StorageError> {
+    private_files::close_data(dir);
     let mut live_backend = None;
     let state_machine: Arc<dyn StateMachine> = match files.to_open {
         Begun::Prepared(prepared) => storage::open(&prepared, pool_size)?,

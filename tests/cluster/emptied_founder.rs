@@ -1,4 +1,4 @@
-//! A cluster has grown from one node. That node comes back with an empty data directory, and its
+//! A cluster has grown from one node. That node comes back on a new machine, and its
 //! configuration still describes a single node.
 //!
 //! Regression: it founded a second cluster, and took writes that the others never got.
@@ -38,7 +38,7 @@ fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
         started
     });
     founder.stop().with(0);
-    std::fs::remove_dir_all(cluster.data(1)).unwrap();
+    cluster.replace_machine(1);
     others
 }
 

@@ -102,7 +102,7 @@ impl Host {
     /// Digests of all files below these, and their modes and owners.
     pub(crate) fn snapshot(&self, paths: &str) -> String {
         self.ok(&format!(
-            "find {paths} -type f ! -name '*.lock' ! -name '*.log' | sort | while read -r f; do
+            "find {paths} -type f ! -name '*.lock' ! -name '*.log' ! -name 'cluster-id-*' | sort | while read -r f; do
                sha256sum \"$f\"; stat -c '%a %U %G' \"$f\"; done"
         ))
     }

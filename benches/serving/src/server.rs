@@ -285,7 +285,8 @@ impl Server {
         // The caller's settings must not affect the server.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
-            if text.starts_with("ASPEN_") || text.starts_with("ETCD_") || text == "NOTIFY_SOCKET" {
+            let is_place = ["NOTIFY_SOCKET", "HOME", "XDG_STATE_HOME"].contains(&&*text);
+            if text.starts_with("ASPEN_") || text.starts_with("ETCD_") || is_place {
                 command.env_remove(&name);
             }
         }

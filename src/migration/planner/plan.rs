@@ -7,6 +7,7 @@ use super::facts::host_evidence::HostEvidence;
 use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
 use super::start_problem::StartProblem;
+use crate::config::cluster_record::ClusterRecord;
 use crate::format::Kind;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
@@ -25,6 +26,8 @@ pub(crate) struct StartPlan {
     pub(crate) initial_state: InitialState,
     /// Whether a node without a cluster waits for a leader, and does not form a cluster.
     pub(crate) waits_for_leader: bool,
+    /// What the node's record becomes before the first step, if the node changes its cluster.
+    pub(crate) record: Option<ClusterRecord>,
     /// The space for taking over a legacy Raft log, once a dry run has measured it.
     pub(crate) log_bytes: u64,
 }

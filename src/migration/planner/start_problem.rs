@@ -9,6 +9,7 @@ use super::decide::table::StartRefusal;
 use super::facts::host_evidence::HostEvidence;
 use super::facts::prior_data::PriorData;
 use super::raft_log::stored_log::InvalidLogState;
+use crate::config::cluster_record::ClusterRecord;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
 use crate::format::raft_metadata::LogId;
@@ -46,6 +47,8 @@ pub(crate) enum StartProblem {
         prior_data: PriorData,
         host: Box<HostEvidence>,
     },
+    /// The data is not what the node's record describes.
+    ForeignData(Box<ForeignData>),
     /// The state machine is missing, and its log does not begin with the first entry.
     StateMissing { state: PathBuf, purged: LogId },
     /// The log with the writes of an unfinished live migration is missing beside this file.
@@ -88,6 +91,17 @@ pub(crate) enum StartProblem {
     NoDiscovery(String),
     /// The other members could not reach this one at its stored address.
     NoPeerAddresses(Box<PeerAdvice>),
+}
+
+/// A data directory that contradicts the node's record.
+#[derive(Debug)]
+pub(crate) struct ForeignData {
+    pub(crate) record: ClusterRecord,
+    /// The cluster in the directory.
+    pub(crate) found: Option<String>,
+    /// Whether no node has had a cluster in the directory.
+    pub(crate) is_new: bool,
+    pub(crate) missing_mount: Option<PathBuf>,
 }
 
 /// How a log and a state machine differ.
@@ -153,6 +167,7 @@ impl StartProblem {
             Self::LegacyFileMissing(_)
             | Self::LegacyFilesMissing { .. }
             | Self::DataElsewhere { .. }
+            | Self::ForeignData(_)
             | Self::StateMissing { .. }
             | Self::LiveLogMissing { .. }
             | Self::LiveLogReplaced

@@ -78,6 +78,11 @@ impl MigrationTask<'_> {
         // One of the steps removes this file.
         let may_start_empty = durable::exists(&dir.start_empty());
 
+        // First, because the steps remove what has allowed the change.
+        if let Some(record) = plan.record.clone() {
+            super::record_cluster::write(record, self.loaded, false);
+        }
+
         let mut executor = Executor::new(dir, &options, &self.control);
         executor.log_keep = settings.raft.log_keep;
         executor.execute(plan.before_serving())?;

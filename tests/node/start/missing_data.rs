@@ -54,7 +54,7 @@ fn purge_log(dir: &Path) {
     node.stop().with(0);
 }
 
-fn shell(dir: &Path, command: &str) {
+pub(super) fn shell(dir: &Path, command: &str) {
     let programs = Path::new(ctl_program()).parent().unwrap();
     let path = format!("{}:/usr/bin:/bin", programs.display());
     let mut shell = Command::new("sh");
@@ -67,7 +67,7 @@ fn shell(dir: &Path, command: &str) {
 }
 
 /// The message of a start that is refused.
-fn refusal(launch: Launch) -> String {
+pub(super) fn refusal(launch: Launch) -> String {
     let mut node = launch.start();
     assert!(!node.wait_for_notification("READY=1"), "it started");
     let log = node.end().with(65).log;

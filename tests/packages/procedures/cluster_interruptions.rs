@@ -45,7 +45,7 @@ fn kill_at(machine: &Machine, command: &str, point: &str) {
 fn start_on_redb(host: &Host) {
     host.ok(
         "systemctl disable -q --now aspen-node; systemctl reset-failed
-         find /var/lib/aspen -mindepth 1 -delete
+         find /var/lib/aspen -mindepth 1 -delete; touch /var/lib/aspen/start-empty
          echo ASPEN_STORAGE_BACKEND=redb >/etc/default/aspen-node",
     );
     host.configure(

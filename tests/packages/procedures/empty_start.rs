@@ -57,7 +57,7 @@ fn a_configuration_that_is_put_back_after_an_upgrade_is_refused_with_the_place_o
         node.ctl("rollback");
         node.ctl("upgrade --keep-unit");
         host.ok("systemctl stop kv; rm -r /srv/kv/*");
-        assert!(refusal(host, "kv").contains("keep-unit.conf"));
+        assert!(refusal(host, "kv").contains("is mounted"));
     });
 }
 
@@ -74,8 +74,8 @@ fn only_its_own_nightly_backups_stop_an_empty_node_and_the_printed_command_resto
     ] {
         host.ok(&format!("systemctl stop {unit}; rm -r /var/lib/{dir}/*"));
         if port == 8081 {
-            // Release 0.8.0 has not recorded where a backup came from.
-            host.ok("rm /var/backups/aspen-origins/var-backups-aspen-b.json");
+            // Release 1.0.0 has not recorded its cluster.
+            host.ok("rm /etc/aspen/cluster-id-*");
         }
         let message = refusal(&host, unit);
         assert!(message.contains("mounted"), "{message}");
@@ -93,6 +93,41 @@ fn only_its_own_nightly_backups_stop_an_empty_node_and_the_printed_command_resto
     refused(&host, "systemctl restart aspen-node", 1);
     host.wait_until("journalctl -u aspen-node | grep -q '/mnt/disk/aspen belongs on another disk'");
     println!("{}", host.ok("journalctl -u aspen-node -o cat -n 9"));
+}
+
+#[test]
+fn any_unit_refuses_to_start_without_its_disk_before_its_first_backup() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let own = "[Service]\nType=notify\nExecStart=/usr/bin/aspen-node --data-dir /srv/%N\n";
+    host.write(&format!("{UNITS}/root.service"), own);
+    host.write(
+        &format!("{UNITS}/homeless.service"),
+        format!("{own}User=nobody\n"),
+    );
+    host.write("/etc/aspen/b.toml", "");
+    host.write(
+        &format!("{UNITS}/aspen-node@b.service.d/read-only.conf"),
+        "[Service]\nReadWritePaths=\nConfigurationDirectory=\n",
+    );
+    host.ok("rm /etc/aspen/config.toml; systemctl daemon-reload");
+    for (unit, dir) in [
+        ("aspen-node", "/var/lib/aspen"),
+        ("aspen-node@b", "/var/lib/aspen-b"),
+        ("root", "/srv/root"),
+        ("homeless", "/srv/homeless"),
+    ] {
+        host.ok(&format!(
+            "install -d -o nobody /srv/homeless; systemctl start {unit}; aspenctl put key {unit}
+             systemctl stop {unit}; mv {dir} /root/disk; mkdir {dir}; chown --reference=/root/disk {dir}"
+        ));
+        assert!(refusal(&host, unit).contains("/cluster-id-"));
+        let served = host.ok(&format!(
+            "rm -r {dir}; mv /root/disk {dir}; systemctl start {unit}; aspenctl get key; systemctl stop {unit}"
+        ));
+        assert_eq!(served, unit);
+    }
 }
 
 #[test]
@@ -205,7 +240,7 @@ fn data_in_a_home_gets_advice_that_keeps_it() {
              systemctl start aspen-backup; aspenctl put key new; systemctl stop aspen-node",
     );
 
-    // A shell does not see the drop-in, with or without a record of the backup's origin.
+    // A shell does not see the drop-in, with or without the origin of a backup.
     let printed = refused(&host, "aspen-node --dry-run", 65);
     assert!(printed.contains("data is in /srv/disk/aspen"), "{printed}");
     let unrecorded = "rm /var/backups/aspen-origins/*; aspen-node --dry-run";

@@ -1,24 +1,19 @@
-//! Looks outside the data directory for signs that a node had data: an upgrade, a recorded migration, and
-//! nightly backups. They outlive a lost disk and a replaced configuration.
+//! Looks outside the data directory for a sign that a node without data has had some.
 //!
-//! A machine may run several nodes, so a sign counts only for the node that it belongs to. A backup belongs
-//! to the data directory and the unit that were recorded with it (`BackupOrigin`). An upgrade's drop-in
-//! belongs to its unit, and so does a backup without a record, as release 0.8.0 made them.
-//!
-//! Whatever the node's user cannot read is passed over. That includes the note of an upgrade, so the
-//! upgrade's drop-in stands for it.
+//! The node's [`ClusterRecord`] decides. A node has none if it has only run earlier releases, or cannot
+//! write one. Then the sign is whatever else outlives its disk: the list of its members, a scheduled backup,
+//! a migration in its configuration, or the drop-in of an upgrade.
 
-use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use super::prior_data::{NIGHTLY_BACKUPS, StateFile, state_file};
 use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
+use crate::config::cluster_record::ClusterRecord;
+use crate::config::known_members::KnownMembers;
 use crate::config::rewrite::{recorded_backup, records_migration};
 use crate::config::{DEFAULT_FILE, LoadedConfig, Origin};
-use crate::format::Kind;
 use crate::fs::durable::{self, has_node_data};
 use crate::fs::lock;
-use crate::fs::names::{self, DataDir};
+use crate::fs::names::DataDir;
 use crate::os::own_unit;
 
 const DEFAULT_UNIT: &str = "aspen-node";
@@ -29,21 +24,16 @@ const STATE: &str = "/var/lib";
 /// `aspenctl upgrade` writes one of these two drop-ins, and a rollback takes it away.
 const UPGRADE_DROP_IN: &str = "10-aspenctl-upgrade.conf";
 const KEPT_UNIT_DROP_IN: &str = "zz-aspenctl-keep-unit.conf";
-/// More than a drop-in holds.
-const MAX_TEXT_BYTES: u64 = 1 << 20;
 
 /// The evidence that a node had data. Names of units have no `.service`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostEvidence {
-    /// The drop-in of an upgrade.
-    pub(crate) upgrade: Option<PathBuf>,
-    /// The unit of that upgrade, if it was made with `--keep-unit`.
-    pub(crate) kept_unit: Option<String>,
-    /// The configuration file, if it records a migration.
-    pub(crate) migration: Option<PathBuf>,
-    /// The newest one first.
-    pub(crate) backups: Vec<NightlyBackup>,
-    /// The data directory that the evidence names, if the node now has another one.
+    /// The file that shows it.
+    pub(crate) sign: Option<PathBuf>,
+    pub(crate) has_other_members: bool,
+    /// The node's scheduled backups, the newest one first.
+    pub(crate) backups: Vec<BackupOrigin>,
+    /// The data directory that the sign names, if the node now has another one.
     pub(crate) former_dir: Option<PathBuf>,
     pub(crate) former_dir_has_data: bool,
     /// The packaged service that runs on the examined directory. Advice may name no other unit.
@@ -53,102 +43,77 @@ pub(crate) struct HostEvidence {
     pub(crate) unexamined_service: Option<String>,
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct NightlyBackup {
-    pub(crate) path: PathBuf,
-    /// Its record, if the node's user cannot get at the file itself.
-    unreadable: Option<BackupOrigin>,
-}
-
-impl NightlyBackup {
-    /// `None` if the file is corrupt or compressed.
-    pub(crate) fn state_file(&self) -> Option<StateFile> {
-        let Some(origin) = &self.unreadable else {
-            return state_file(self.path.clone(), 0);
-        };
-        Some(StateFile {
-            path: self.path.clone(),
-            kind: Kind::Sqlite,
-            applied: origin.last_applied,
-            cluster: origin.cluster_id.clone(),
-            has_other_members: origin.has_other_members,
-            is_backup: true,
-            rank: 0,
-        })
-    }
-}
-
 impl HostEvidence {
-    /// For a start by this process. A wrapper script may be its parent, so an enclosing service counts if
-    /// that is known to be a node's.
+    /// For a start by this process.
     pub(crate) fn read(config: &LoadedConfig) -> Self {
-        let enclosing = own_unit::enclosing_service().filter(|unit| is_unit_of_aspen(unit));
-        Self::in_unit(config, enclosing.or(own_unit::own_service()))
+        let kept = own_unit::enclosing_service().filter(|unit| is_kept(unit));
+        Self::in_unit(config, kept.or(own_unit::node_service()))
     }
 
     /// For a start with `config` in `unit`, or in a shell.
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
+        let of_config = service_of_config(config);
+        let unexamined = of_config
+            .as_deref()
+            .filter(|_| unit.is_none() && has_default_data_dir(config));
+        // A unit whose configuration has lost its data directory is still the same node.
+        let owner = unit.or(unexamined);
+        let mut backups = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
+        backups.retain(|backup| {
+            is_same(&backup.data_dir, own) || owner.is_some() && backup.unit.as_deref() == owner
+        });
         let mut evidence = Self {
             packaged_unit: unit.filter(|unit| is_packaged(unit)).map(str::to_owned),
+            backups: BackupOrigin::newest_first(backups),
             ..Self::default()
         };
-        let service = match unit {
-            Some(unit) if is_unit_of_aspen(unit) => Some(unit.to_owned()),
-            _ => service_of_config(config),
+        let found = match ClusterRecord::in_unit(config, owner) {
+            Some(record) => {
+                evidence.has_other_members = record.has_other_members;
+                let file = record.files.into_iter().next().filter(|_| record.has_data);
+                file.map(|file| (file, Some(record.data_dir)))
+            }
+            None => evidence.sign_without_record(config, unit.or(of_config.as_deref())),
         };
-        if unit.is_none() && has_default_data_dir(config) {
-            evidence.unexamined_service.clone_from(&service);
-        }
-        let mut named_dirs = Vec::new();
-        if let Some(service) = &service {
-            let mut file = drop_in(service, UPGRADE_DROP_IN);
-            if is_kept(service) {
-                file = drop_in(service, KEPT_UNIT_DROP_IN);
-                evidence.kept_unit = Some(service.clone());
+        if let Some((sign, dir)) = found {
+            if !dir.as_ref().is_some_and(|dir| is_same(dir, own)) {
+                evidence.unexamined_service = unexamined.map(str::to_owned);
+                evidence.former_dir_has_data = dir.as_deref().is_some_and(has_node_data);
+                evidence.former_dir = dir;
             }
-            named_dirs.extend(data_dir_in(&text_of(&file)));
-            evidence.upgrade = Some(file).filter(|file| durable::exists(file));
+            evidence.sign = Some(sign);
         }
-        if let Some(file) = config.regular_file()
-            && records_migration(file)
-        {
-            let dir = migrated_dir(file).filter(|dir| !is_same(dir, own));
-            if !dir
-                .as_ref()
-                .is_some_and(|dir| is_of_other_node(dir, file, config))
-            {
-                evidence.migration = Some(file.to_owned());
-                named_dirs.extend(dir);
-            }
-        }
-
-        let mut records = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
-        let mut unrecorded = service.as_deref().map(backups_of).unwrap_or_default();
-        unrecorded.retain(|file| !records.iter().any(|record| record.is_of(file)));
-        // A unit whose configuration has lost its data directory is still the same node.
-        let owner = unit.or(evidence.unexamined_service.as_deref());
-        records.retain(|record| {
-            is_same(&record.data_dir, own) || owner.is_some() && record.unit.as_deref() == owner
-        });
-        evidence.backups = newest_first(&records, unrecorded);
-        if let Some(newest) = evidence.backups.first()
-            && let Some(record) = records.iter().find(|record| record.is_of(&newest.path))
-        {
-            named_dirs.insert(0, record.data_dir.clone());
-            if is_same(&record.data_dir, own) {
-                evidence.unexamined_service = None;
-            }
-        }
-        named_dirs.retain(|dir| !is_same(dir, own));
-        let with_data = named_dirs.iter().find(|dir| has_node_data(dir));
-        evidence.former_dir = with_data.or(named_dirs.first()).cloned();
-        evidence.former_dir_has_data = evidence.former_dir.as_deref().is_some_and(has_node_data);
         evidence
     }
 
+    /// The file, and the data directory that it names.
+    fn sign_without_record(
+        &self,
+        config: &LoadedConfig,
+        unit: Option<&str>,
+    ) -> Option<(PathBuf, Option<PathBuf>)> {
+        if let Some(newest) = self.backups.first() {
+            return Some((newest.backup.clone(), Some(newest.data_dir.clone())));
+        }
+        let file = config.regular_file();
+        if let Some(file) = file.filter(|file| records_migration(file)) {
+            let dir = migrated_dir(file);
+            let other = dir
+                .as_ref()
+                .filter(|dir| !is_same(dir, &config.settings.node.data_dir));
+            if !other.is_some_and(|dir| is_of_other_node(dir, file, config)) {
+                return Some((file.to_owned(), dir));
+            }
+        }
+        let unit = unit.filter(|unit| has_packaged_name(unit) || is_kept(unit))?;
+        let drop_ins = [UPGRADE_DROP_IN, KEPT_UNIT_DROP_IN].map(|name| drop_in(unit, name));
+        let mut signs = drop_ins.into_iter().chain(file.map(KnownMembers::path));
+        Some((signs.find(|sign| durable::exists(sign))?, None))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.upgrade.is_none() && self.migration.is_none() && self.backups.is_empty()
+        self.sign.is_none()
     }
 }
 
@@ -164,11 +129,6 @@ fn has_packaged_name(unit: &str) -> bool {
     unit.split('@').next() == Some(DEFAULT_UNIT)
 }
 
-/// Whether `aspenctl upgrade` or the nightly backup keeps files under the name of `unit`.
-fn is_unit_of_aspen(unit: &str) -> bool {
-    has_packaged_name(unit) || is_kept(unit)
-}
-
 /// The operator's own unit may have the name of a packaged one.
 fn is_packaged(unit: &str) -> bool {
     let template = unit.split_inclusive('@').next().unwrap_or(unit);
@@ -182,54 +142,6 @@ fn service_of_config(config: &LoadedConfig) -> Option<String> {
         return None;
     }
     Some(service_that_uses(config.file.as_deref()?)?.0)
-}
-
-/// The files in the directory into which the packages back `unit` up.
-fn backups_of(unit: &str) -> Vec<PathBuf> {
-    let mut dir = PathBuf::from(NIGHTLY_BACKUPS);
-    if let Some((_, instance)) = unit.split_once('@')
-        && !is_kept(unit)
-    {
-        dir.push(instance);
-    }
-    let mut names = durable::list(&dir).unwrap_or_default();
-    names.retain(|name| {
-        let name = name.to_string_lossy();
-        name.starts_with("aspen-2") && name.contains(".db") && !name.contains(names::TEMPORARY)
-    });
-    names.iter().map(|name| dir.join(name)).collect()
-}
-
-/// The backups of `records` that were not removed, and the `unrecorded` ones.
-fn newest_first(records: &[BackupOrigin], unrecorded: Vec<PathBuf>) -> Vec<NightlyBackup> {
-    let mut paths = unrecorded;
-    for record in records {
-        let files = record.files();
-        paths.extend(files.unwrap_or_else(|| vec![record.backup.clone()]));
-    }
-    let mut backups = Vec::new();
-    for path in paths {
-        let mut unreadable = None;
-        if durable::open(&path).is_err() {
-            unreadable = records.iter().find(|record| record.backup == path).cloned();
-        }
-        backups.push(NightlyBackup { path, unreadable });
-    }
-    backups.sort_by_cached_key(|backup| Reverse(time_in_name(&backup.path)));
-    backups
-}
-
-/// Empty for a name that the operator has chosen.
-fn time_in_name(backup: &Path) -> String {
-    let name = backup.file_name().unwrap_or_default().to_string_lossy();
-    name.strip_prefix("aspen-2").unwrap_or_default().to_owned()
-}
-
-/// The data directory in the text of an upgrade's drop-in. Later lines come from the legacy unit.
-fn data_dir_in(drop_in: &str) -> Option<PathBuf> {
-    let mut lines = drop_in.lines();
-    let value = lines.find_map(|line| line.strip_prefix("RequiresMountsFor="))?;
-    Some(shlex::split(value)?.first()?.replace("%%", "%").into())
 }
 
 fn has_default_data_dir(config: &LoadedConfig) -> bool {
@@ -260,11 +172,6 @@ fn overrides_data_dir(config: &LoadedConfig) -> bool {
 /// The directories need not exist.
 fn is_same(a: &Path, b: &Path) -> bool {
     std::path::absolute(a).ok() == std::path::absolute(b).ok() || durable::is_same_dir(a, b)
-}
-
-fn text_of(file: &Path) -> String {
-    let bytes = durable::read_regular_following_links(file, MAX_TEXT_BYTES);
-    String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
 }
 
 /// See [`service_of`].
@@ -301,14 +208,5 @@ mod tests {
         let instance = service("aspen-node@a", "/var/lib/aspen-a");
         assert_eq!(of("/etc/aspen/a.toml"), instance);
         assert_eq!(of("/srv/node/config.toml"), None);
-    }
-
-    #[test]
-    fn the_first_mount_of_a_drop_in_is_the_data_directory() {
-        let text = "[Unit]\nRequiresMountsFor=\"/srv/5%% \\\"a\\\\\"\nRequiresMountsFor=/other\n";
-        assert_eq!(data_dir_in(text), Some("/srv/5% \"a\\".into()));
-        for text in ["", "RequiresMountsFor=", "RequiresMountsFor=\"/srv"] {
-            assert_eq!(data_dir_in(text), None);
-        }
     }
 }

@@ -24,6 +24,7 @@ use super::decide::table::Decision;
 use super::request::{PlanCaller, StartRequest};
 use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
+use crate::config::cluster_record::ClusterRecord;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -53,6 +54,9 @@ pub(super) struct DirectoryFacts {
     pub(super) without_state: Option<MissingStateFacts>,
     /// Empty for a node that has data: its start must not depend on the disk of its backups.
     pub(super) host: HostEvidence,
+    pub(super) record: Option<ClusterRecord>,
+    /// See [`ClusterRecord::missing_mount`].
+    pub(super) missing_mount: Option<PathBuf>,
 }
 
 /// The files beside the marker of a live migration.
@@ -118,7 +122,10 @@ impl StartFacts {
 
 impl DirectoryFacts {
     fn read(dir: &DataDir, backend: Backend, config: &LoadedConfig) -> Self {
+        let record = ClusterRecord::read(config);
         let mut facts = Self {
+            missing_mount: record.as_ref().and_then(|it| it.missing_mount(config)),
+            record,
             files_elsewhere: files_elsewhere(dir, config),
             is_legacy: is_legacy_node(dir.path()),
             legacy_ids: legacy_node_ids(&dir.legacy_metadata()),

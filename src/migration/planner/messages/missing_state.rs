@@ -1,19 +1,24 @@
 //! The refusals of a node without a state machine: where its data may be, and how to get it back.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use super::commands::{peer_of, restore_in};
 use super::{CORRUPTION, between_clusters, corruption, listed, members_of, own_log, restored};
 use crate::config::LoadedConfig;
+use crate::config::backup_origins::BackupOrigin;
 use crate::format::Kind;
 use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
-use crate::migration::planner::facts::host_evidence::{HostEvidence, NightlyBackup};
-use crate::migration::planner::facts::prior_data::{PriorData, StateFile, is_legacy_node};
+use crate::migration::planner::facts::host_evidence::HostEvidence;
+use crate::migration::planner::facts::prior_data::{
+    PriorData, StateFile, is_legacy_node, state_file,
+};
 use crate::migration::planner::request::ConfiguredNode;
+use crate::migration::planner::start_problem::ForeignData;
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -51,16 +56,11 @@ pub(super) fn data_elsewhere(
     node: &ConfiguredNode,
 ) -> String {
     let dir = dir.absolute();
-    let mut found = described(host);
-    if !prior_data.paths().is_empty() {
-        found.push(listed(&prior_data.paths()));
-    }
+    let mut found = Vec::from_iter(host.sign.clone());
+    found.extend(prior_data.paths());
     let mut advice = Vec::new();
     if !host.is_empty() {
         advice.push(where_to_look(&dir, host));
-    }
-    if host.former_dir_has_data && host.upgrade.is_some() && host.kept_unit.is_none() {
-        advice.push("If the legacy node's file was put back, run: aspenctl upgrade".to_owned());
     }
     let is_other_dir = host.unexamined_service.is_some() && !host.is_empty();
     if !host.former_dir_has_data && !is_other_dir {
@@ -71,7 +71,7 @@ pub(super) fn data_elsewhere(
         "{} is missing, but there are signs of data: {}. The node does not start empty \
          unless you create the file {}. {advice}",
         state.display(),
-        found.join(", "),
+        listed(&found),
         dir.start_empty().display(),
     )
 }
@@ -83,7 +83,7 @@ pub(super) fn bootstrap_warning(dir: &DataDir, host: &HostEvidence) -> String {
         "This member is empty, but there are signs of data: {}. So it waits for a leader, and forms no \
          new cluster unless you create the file {} and restart it. {}. If no member has its data, \
          restore a backup (`aspenctl restore`)",
-        described(host).join(", "),
+        listed(host.sign.as_slice()),
         dir.start_empty().display(),
         where_to_look(&dir, host)
     )
@@ -102,24 +102,43 @@ pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<Str
     Some(format!(
         "this machine had data: see {}. {}. If the data is lost, restore a backup (`aspenctl restore`). \
          To begin a new cluster without it, create the file {}, and run this command again",
-        described(&host).join(", "),
+        listed(host.sign.as_slice()),
         where_to_look(&dir, &host),
         dir.start_empty().display()
     ))
 }
 
-fn described(host: &HostEvidence) -> Vec<String> {
-    let mut found = Vec::new();
-    if let Some(file) = &host.upgrade {
-        found.push(format!("the upgrade that wrote {}", file.display()));
-    }
-    if let Some(file) = &host.migration {
-        found.push(format!("the migration that {} records", file.display()));
-    }
-    if let Some(backup) = host.backups.first() {
-        found.push(format!("the nightly backup {}", backup.path.display()));
-    }
-    found
+/// The data directory has data, but not the data that this node last ran on.
+pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
+    let (dir, record) = (dir.absolute(), &foreign.record);
+    let shown = dir.path().display();
+    let problem = match &foreign.missing_mount {
+        Some(mount) => format!(
+            "This node had its data on a disk at {}, which is not mounted now. {shown} holds other \
+             files, which that disk used to hide. Nothing was changed. Mount the disk",
+            mount.display()
+        ),
+        None => format!(
+            "{shown} holds {}, but this node last ran {}in {}. Nothing was changed. Check that \
+             the data's disk is mounted, and that node.data_dir is right",
+            foreign
+                .found
+                .as_ref()
+                .map_or("an empty store".to_owned(), |id| format!("cluster {id}")),
+            record
+                .cluster_id
+                .as_ref()
+                .map_or(String::new(), |id| format!("cluster {id} ")),
+            record.data_dir.display()
+        ),
+    };
+    let keep = match foreign.is_new {
+        true => format!("touch {}", shell_quote::path(&dir.start_empty())),
+        false => shell_quote::remove(&record.files),
+    };
+    format!(
+        "{problem}. Only if {shown} has the data that the node should serve from now on, run: {keep}"
+    )
 }
 
 /// The operator may have moved the data on purpose and left a copy, so the mount is always named.
@@ -144,16 +163,12 @@ fn where_to_look(dir: &DataDir, host: &HostEvidence) -> String {
         "If {} belongs on another disk, check that the disk is mounted",
         dir.path().display()
     );
-    match (former, &host.kept_unit) {
-        (Some(former), _) => format!(
+    match former {
+        Some(former) => format!(
             "{mount}. {former}. Unless you have moved it, the configuration has lost that path: set \
              node.data_dir to it, also in the tool that manages the file"
         ),
-        (None, Some(unit)) => format!(
-            "{mount}. The upgrade has noted the data directory as data_dir in \
-             /etc/aspen-upgrade/{unit}.service.json"
-        ),
-        (None, None) => mount,
+        None => mount,
     }
 }
 
@@ -166,7 +181,7 @@ fn recovery_step(
 ) -> NodeState {
     let mut files = prior_data.state_files();
     let nearby = files.len();
-    files.extend(host.backups.iter().filter_map(NightlyBackup::state_file));
+    files.extend(host.backups.iter().filter_map(backup_file));
     let restore = |backup: &Path| match &host.packaged_unit {
         // This form also makes a missing directory for the service's user.
         Some(unit) => format!(
@@ -186,13 +201,13 @@ fn recovery_step(
         let mut nearby = files[..nearby].iter();
         !nearby.any(|file| is_as_recent(file, backup))
     });
+    // A restore would begin a second cluster.
+    if host.has_other_members && nearby == 0 || backup.is_some_and(|it| it.has_other_members) {
+        return NodeState::LostMember;
+    }
     let Some(backup) = backup else {
         return NodeState::Missing(data_without_log(dir, prior_data, node));
     };
-    // A restore would begin a second cluster.
-    if backup.has_other_members {
-        return NodeState::LostMember;
-    }
     let command = |file: &StateFile| {
         if file.is_backup {
             restore(&file.path)
@@ -207,6 +222,26 @@ fn recovery_step(
             restore: command(backup),
         })
     }))
+}
+
+/// `None` if the file is corrupt or compressed. Its record stands in if the node's user may not read it.
+fn backup_file(origin: &BackupOrigin) -> Option<StateFile> {
+    let path = origin.backup.clone();
+    let is_hidden = |error: std::io::Error| {
+        error.kind() == ErrorKind::PermissionDenied || !durable::is_dir(durable::parent(&path))
+    };
+    if !durable::open(&path).is_err_and(is_hidden) {
+        return state_file(path, 0);
+    }
+    Some(StateFile {
+        path,
+        kind: Kind::Sqlite,
+        applied: origin.last_applied,
+        cluster: origin.cluster_id.clone(),
+        has_other_members: origin.has_other_members,
+        is_backup: true,
+        rank: 0,
+    })
 }
 
 /// The state machine is missing or empty, as `problem` says, and its log was purged.

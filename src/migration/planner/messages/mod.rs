@@ -87,6 +87,7 @@ pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode)
             prior_data,
             host,
         } => missing_state::data_elsewhere(dir, &state, &prior_data, &host, node),
+        StartProblem::ForeignData(foreign) => missing_state::foreign_data(dir, &foreign),
         StartProblem::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)

@@ -3,10 +3,12 @@
 //! - `steps` lists the steps.
 //! - `torn_commits` decides whether the commit before a torn one may be used.
 //! - `node_checks` compares the settings with the data, with the help of `members` and `peer_addresses`.
+//! - `recorded_cluster` compares the data with the node's record of its cluster.
 
 pub(crate) mod members;
 mod node_checks;
 mod peer_addresses;
+mod recorded_cluster;
 pub(super) mod steps;
 pub(super) mod torn_commits;
 
@@ -89,6 +91,13 @@ fn plan_all(
             plan.initial_state = checks.initial_state(missing_state)?;
         }
         checks.run(plan);
+        // Files that do not fit each other say nothing reliable about their cluster.
+        if plan.errors.is_empty() {
+            match recorded_cluster::check(&directory, contents, &configured) {
+                Ok(record) => plan.record = record,
+                Err(problem) => plan.errors.push(problem),
+            }
+        }
         if !unwritable.is_empty() {
             let database = files.database().map(Path::to_owned);
             plan.errors.push(StartProblem::Unwritable {

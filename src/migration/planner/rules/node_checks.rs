@@ -14,8 +14,8 @@
 //! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
 //!
 //! The evidence is files near the directory (`prior_data`), and what the machine shows (`host_evidence`).
-//! With the latter, an empty member only waits for a leader: a majority of members whose disks are not
-//! mounted would otherwise found an empty cluster.
+//! With the latter, an empty member only waits for a leader: members whose disks are all missing
+//! would otherwise found an empty cluster.
 
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};

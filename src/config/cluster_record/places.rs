@@ -1,0 +1,110 @@
+//! The directories in which a node can keep its record: whatever its unit, user and sandbox leave it.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Uid, User};
+
+use crate::config::backup_origins::ORIGINS_DIR;
+use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::fs::durable;
+use crate::os::own_unit;
+
+/// Where a record is looked for. That includes the packages' directory, for a command in a shell.
+pub(super) fn to_read(config: &LoadedConfig) -> Vec<PathBuf> {
+    let mut places = all(config);
+    places.push(durable::parent(Path::new(DEFAULT_FILE)).to_owned());
+    places.sort_unstable();
+    places.dedup();
+    places
+}
+
+/// Where a record may be written, the best place first.
+pub(super) fn to_write(config: &LoadedConfig) -> Vec<PathBuf> {
+    let data_dir = &config.settings.node.data_dir;
+    let is_data_dir = |dir: &Path| durable::is_same_dir(dir, data_dir);
+    let mut places = all(config);
+    places.retain(|place| !place.ancestors().any(is_data_dir));
+    places
+}
+
+fn all(config: &LoadedConfig) -> Vec<PathBuf> {
+    let beside_config = config.regular_file().map(durable::parent);
+    let mut places = Vec::from_iter(beside_config.and_then(|dir| std::path::absolute(dir).ok()));
+    let of_unit = [
+        "CONFIGURATION_DIRECTORY",
+        "STATE_DIRECTORY",
+        "LOGS_DIRECTORY",
+    ];
+    places.extend(of_unit.into_iter().filter_map(dir_in));
+    // A wrapper script may be the process that systemd has started.
+    let is_service = own_unit::own_service().is_some()
+        || own_unit::enclosing_service().is_some() && std::env::var_os("INVOCATION_ID").is_some();
+    let data_dir = &config.settings.node.data_dir;
+    if data_dir.is_relative() && !is_service {
+        // Somebody is trying Aspen out, and may delete `./data` to begin again.
+        return places;
+    }
+    let mut shared = Vec::new();
+    // In a container, this is on the volume of the backups.
+    if !own_unit::has_systemd() && durable::is_dir(Path::new(ORIGINS_DIR)) {
+        shared.push(PathBuf::from(ORIGINS_DIR));
+    }
+    shared.extend(state_home(is_service).map(|dir| dir.join("aspen")));
+    if is_service {
+        shared.extend(in_var_tmp());
+    }
+    // A record must not outlive temporary data.
+    shared.retain(|place| !is_temporary(data_dir) || is_temporary(place));
+    places.extend(shared);
+    places
+}
+
+/// The first directory in a variable.
+fn dir_in(variable: &str) -> Option<PathBuf> {
+    let first = std::env::split_paths(&std::env::var_os(variable)?).next();
+    first.filter(|dir| dir.is_absolute())
+}
+
+/// systemd sets no `HOME` for a unit without `User=`.
+fn state_home(is_service: bool) -> Option<PathBuf> {
+    let of_user = || Some(User::from_uid(Uid::effective()).ok()??.dir);
+    dir_in("XDG_STATE_HOME").or_else(|| {
+        let home = dir_in("HOME").or_else(|| is_service.then(of_user)?)?;
+        (durable::is_dir(&home) && home != Path::new("/")).then(|| home.join(".local/state"))
+    })
+}
+
+/// The last resort of a user without a home. Another user may have taken the name.
+fn in_var_tmp() -> Option<PathBuf> {
+    let user = Uid::effective().as_raw();
+    let dir = PathBuf::from(format!("/var/tmp/aspen-{user}"));
+    let is_foreign = durable::metadata(&dir).is_ok_and(|it| !it.is_dir() || it.uid() != user);
+    (!is_foreign).then_some(dir)
+}
+
+fn is_temporary(path: &Path) -> bool {
+    path.starts_with("/tmp") || path.starts_with("/dev/shm")
+}
+
+/// The mount point of the file system that has `path`, or would have it.
+pub(super) fn mount_point(path: &Path) -> PathBuf {
+    let existing = path
+        .ancestors()
+        .find_map(|dir| durable::resolved_dir(dir).ok());
+    let existing = existing.unwrap_or_default();
+    let device = |dir: &Path| metadata(dir).map(|it| it.dev());
+    let on_same_device = existing
+        .ancestors()
+        .take_while(|dir| device(dir) == device(&existing));
+    on_same_device.last().unwrap_or(path).to_owned()
+}
+
+pub(super) fn inode(dir: &Path) -> Option<u64> {
+    metadata(dir).map(|it| it.ino())
+}
+
+#[allow(clippy::disallowed_methods)] // the data directory may be a link
+fn metadata(dir: &Path) -> Option<std::fs::Metadata> {
+    std::fs::metadata(dir).ok()
+}

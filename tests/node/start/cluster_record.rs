@@ -1,0 +1,233 @@
+//! A node records its cluster outside its data directory, and serves no other data in its place.
+
+use std::fs::{create_dir, remove_dir_all, rename, write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use common::client::{put, value};
+use common::disk::{Disk, is_root};
+use common::fixture::{Scratch, quick_scratch};
+use common::node::{Launch, bare_node, node_on};
+use common::{ctl_ok, listing};
+use nix::sys::signal::Signal;
+
+use super::missing_data::{refusal, shell};
+
+/// A configuration file, and beside it the data directory, which stands for a mount point.
+struct Machine {
+    root: Scratch,
+    data: PathBuf,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let root = quick_scratch();
+        write(root.join("config.toml"), "").unwrap();
+        let data = root.join("data");
+        Self { root, data }
+    }
+
+    fn launch(&self) -> Launch {
+        node_on(&self.data).config(&self.root.join("config.toml"))
+    }
+
+    /// Moves the data directory to `away`, and the directory `back` into its place.
+    fn swap(&self, away: &str, back: Option<&str>) {
+        rename(&self.data, self.root.join(away)).unwrap();
+        match back {
+            Some(back) => rename(self.root.join(back), &self.data).unwrap(),
+            None => create_dir(&self.data).unwrap(),
+        }
+    }
+
+    fn start_empty(&self) {
+        write(self.data.join("start-empty"), "").unwrap();
+    }
+
+    fn records(&self) -> Vec<String> {
+        let mut names = Vec::from_iter(listing(&self.root));
+        names.retain(|name| name.starts_with("cluster-id-"));
+        names
+    }
+}
+
+/// Writes the key, and kills the node at once.
+fn store(launch: Launch, text: &str) {
+    let mut node = launch.start();
+    put(node.ready(), "key", text);
+    node.signal(Signal::SIGKILL);
+    node.end().killed();
+}
+
+fn stored(launch: Launch) -> Option<String> {
+    let mut node = launch.start();
+    let found = value(node.ready(), "key");
+    node.stop().with(0);
+    found
+}
+
+/// Runs the command with which `message` ends.
+fn follow(message: &str) {
+    shell(Path::new("/"), message.rsplit_once("run: ").unwrap().1);
+}
+
+#[test]
+fn a_node_that_has_taken_a_write_does_not_start_without_its_disk() {
+    for backend in ["sqlite", "redb", "memory"] {
+        let machine = Machine::new();
+        let launch = || machine.launch().env("ASPEN_STORAGE_BACKEND", backend);
+        store(launch(), "kept");
+        machine.swap("disk", None);
+        assert_eq!(launch().dry_run().code, 65);
+        for _ in 0..2 {
+            assert!(refusal(launch()).contains("is mounted"));
+        }
+        machine.swap("mount-point", Some("disk"));
+        assert_eq!(stored(launch()).unwrap(), "kept");
+    }
+}
+
+#[test]
+fn without_a_configuration_file_the_record_is_kept_wherever_the_node_may_write() {
+    for variable in [
+        "HOME",
+        "XDG_STATE_HOME",
+        "STATE_DIRECTORY",
+        "LOGS_DIRECTORY",
+    ] {
+        let (machine, place) = (Machine::new(), quick_scratch());
+        let launch = || {
+            let launch = node_on(&machine.data).env("ASPEN_CONFIG", "/dev/null");
+            launch
+                .env("CONFIGURATION_DIRECTORY", "/proc")
+                .env(variable, &*place)
+        };
+        store(launch(), "kept");
+        machine.swap("disk", None);
+        assert!(refusal(launch()).contains("is mounted"), "{variable}");
+    }
+}
+
+#[test]
+fn a_trial_in_the_default_directory_leaves_no_record_and_begins_again_when_that_is_deleted() {
+    let (clone, home) = (quick_scratch(), quick_scratch());
+    let launch = || {
+        let launch = bare_node()
+            .arguments(["--http-addr", "127.0.0.1:0"])
+            .cwd(&clone);
+        launch.env("HOME", &*home).env("ASPEN_CONFIG", "/dev/null")
+    };
+    store(launch(), "discarded");
+    remove_dir_all(clone.join("data")).unwrap();
+    assert_eq!(stored(launch()), None);
+    assert!(listing(&home).is_empty());
+}
+
+#[test]
+fn another_store_under_the_mount_point_is_refused_until_the_operator_chooses_it() {
+    let machine = Machine::new();
+    store(node_on(&machine.data), "stray");
+    machine.swap("mount-point", None);
+    store(machine.launch(), "kept");
+    machine.swap("disk", Some("mount-point"));
+    let message = refusal(machine.launch());
+    assert!(message.contains("last ran cluster"), "{message}");
+    follow(&message);
+    assert_eq!(stored(machine.launch()).unwrap(), "stray");
+}
+
+#[test]
+fn a_store_that_was_begun_on_the_mount_point_is_refused_once_the_disk_has_been_back() {
+    let machine = Machine::new();
+    store(machine.launch(), "kept");
+    machine.swap("disk", None);
+    machine.start_empty();
+    assert_eq!(stored(machine.launch()), None);
+    machine.swap("mount-point", Some("disk"));
+    assert_eq!(stored(machine.launch()).unwrap(), "kept");
+    machine.swap("disk", Some("mount-point"));
+    refusal(machine.launch());
+}
+
+#[test(slow)]
+fn the_copy_that_a_move_to_another_disk_has_left_under_the_mount_point_is_refused() {
+    if !is_root("a mounted disk") {
+        return;
+    }
+    let (machine, disk) = (Machine::new(), Disk::tmpfs(256 << 20));
+    store(machine.launch(), "old");
+    let copied = Command::new("cp")
+        .arg("-a")
+        .arg(&machine.data)
+        .arg(disk.path())
+        .status();
+    assert!(copied.unwrap().success());
+    let mounted = disk.bind("data", &machine.data);
+    store(machine.launch(), "new");
+    drop(mounted);
+    assert!(refusal(machine.launch()).contains("not mounted"));
+    let _mounted = disk.bind("data", &machine.data);
+    assert_eq!(stored(machine.launch()).unwrap(), "new");
+}
+
+#[test(slow)]
+fn a_restore_and_a_new_cluster_change_the_record() {
+    let machine = Machine::new();
+    let backup = machine.root.join("backup.db").display().to_string();
+    let mut node = machine.launch().start();
+    let address = node.ready();
+    put(address, "key", "kept");
+    ctl_ok(&[&format!("--endpoint=http://{address}"), "backup", &backup]);
+    node.stop().with(0);
+    machine.swap("lost", None);
+    let data = format!("--data-dir={}", machine.data.display());
+    for command in [
+        &["restore", "--from", &backup, "--node-id=1"][..],
+        &["new-cluster", "--yes"],
+    ] {
+        ctl_ok(&[command, &[&data]].concat());
+        for _ in 0..2 {
+            assert_eq!(stored(machine.launch()).unwrap(), "kept");
+        }
+    }
+}
+
+#[test]
+fn the_record_follows_data_that_moves_and_ignores_a_node_that_shares_the_file() {
+    let machine = Machine::new();
+    let config = machine.root.join("config.toml");
+    let launch = |dir: &str| {
+        let text = format!("http.listen = '127.0.0.1:0'\nnode.data_dir = '{dir}'\n");
+        write(&config, text).unwrap();
+        bare_node().config(&config).cwd(&machine.root)
+    };
+    store(launch("first"), "kept");
+    assert!(refusal(launch("second")).contains("data is in"));
+    remove_dir_all(machine.root.join("second")).unwrap();
+    rename(machine.root.join("first"), machine.root.join("second")).unwrap();
+    assert_eq!(stored(launch("second")).unwrap(), "kept");
+    assert_eq!(machine.records().len(), 1);
+
+    store(machine.launch(), "of the other node");
+    assert_eq!(stored(launch("second")).unwrap(), "kept");
+}
+
+#[test]
+fn a_corrupt_record_still_refuses_an_empty_start_and_is_written_again() {
+    let machine = Machine::new();
+    store(machine.launch(), "kept");
+    let record = machine.root.join(&machine.records()[0]);
+    let intact = std::fs::read(&record).unwrap();
+    for corrupt in [&b""[..], &intact[..intact.len() / 2], b"\xff\0", b"[]"] {
+        write(&record, corrupt).unwrap();
+        machine.swap("disk", None);
+        assert_eq!(machine.launch().dry_run().code, 65);
+        rename(machine.root.join("disk"), &machine.data).unwrap();
+    }
+    assert_eq!(stored(machine.launch()).unwrap(), "kept");
+    assert!(
+        std::fs::read_to_string(record)
+            .unwrap()
+            .contains("cluster_id")
+    );
+}
