@@ -10,7 +10,7 @@ use figment::{Figment, Metadata, Profile, Provider};
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
 use super::sections::Sections;
 use super::sources::credentials::credential_prefixes;
-use super::sources::fragments::{self, ConfigSource, Fragment};
+use super::sources::fragments::{self, ConfigSource, Fragment, Origin};
 use super::sources::legacy::LegacyFlags;
 use super::sources::{self, config_file};
 use super::values::MIN_NODE_ID;
@@ -96,17 +96,25 @@ impl Loader<'_> {
         ]
         .concat();
         let unreadable = credentials.unreadable_secrets;
+        let empty_variables = sources::environment::empty_variables(variables);
+        let is_set = |key: &str| figment.contains(key) || unreadable.iter().any(|it| it == key);
+        let empty_secrets = empty_secrets(&empty_variables, is_set);
         let file = file.map(|(path, _)| path);
         let consent = consent_to_open_port(file.as_deref(), legacy.has_file, &given);
-        let (settings, conflicts) = settings_of(&figment, problems, unreadable, reader, &consent)?;
+        let (settings, mut conflicts) =
+            settings_of(&figment, problems, unreadable, reader, &consent)?;
+        if reader == ReadBy::Node {
+            conflicts.extend(empty_secrets);
+        }
         let loaded = LoadedConfig {
             settings,
             file,
             figment,
             given,
+            files_with_secrets: &from_file.files_with_secrets | &environment.files_with_secrets,
             members_origin: environment.members_origin,
             foreign_variables: environment.foreign_variables,
-            empty_variables: sources::environment::empty_variables(variables),
+            empty_variables,
             legacy,
             adopted_id,
         };
@@ -120,6 +128,21 @@ impl Loader<'_> {
         let data_dir: PathBuf = figment.extract_inner("node.data_dir").ok()?;
         (self.stored_id)(&data_dir).filter(|id| *id >= MIN_NODE_ID)
     }
+}
+
+/// An empty variable for a secret is most often a `${NAME}` that was not defined, and the node would
+/// serve without that secret. A second secret is empty whenever no rotation is under way.
+fn empty_secrets(empty: &[(&str, String)], is_set: impl Fn(&str) -> bool) -> Vec<ConfigProblem> {
+    let is_main = |key| matches!(key, "http.token" | "http.admin_token" | "cluster.secret");
+    let unset = empty
+        .iter()
+        .filter(|(key, _)| is_main(*key) && !is_set(key));
+    let problems = unset.map(|(key, name)| ConfigProblem {
+        place: Origin::Environment(name.clone()).to_string(),
+        key: Some((*key).to_owned()),
+        message: "found an empty value; set the secret, or remove the variable".into(),
+    });
+    problems.collect()
 }
 
 /// Turns the conflicts that [`Loader::load`] returns into an error.

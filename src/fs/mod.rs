@@ -8,6 +8,7 @@
 //! - `page_cache`: what the kernel has cached of a file, and whether the disk still holds that.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
+//! - `privacy`: closes the files of other programs to other users.
 //! - `reserve`: the space that a node keeps free.
 //! - `shell_quote`: paths, quoted for the commands that messages print.
 
@@ -18,6 +19,7 @@ pub mod lock;
 pub mod names;
 pub mod other_writers;
 pub(crate) mod page_cache;
+pub(crate) mod privacy;
 pub(crate) mod reserve;
 pub mod same_file;
 pub mod shell_quote;

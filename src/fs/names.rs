@@ -26,9 +26,14 @@ pub const RECOVERIES: &str = "recoveries.jsonl";
 pub const RESTORING: &str = "restore-unfinished";
 /// Exists while the configuration file still names the old backend, because it could not be written.
 pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
+/// The node has run with `http.insecure` and a token for keys, so that setting alone opens no key.
+pub(crate) const KEYS_CLOSED: &str = "keys-closed";
 const LIVE_UNFINISHED: &str = "live-migration-unfinished";
 /// Made by the operator: the next start may be empty, whatever signs of data it sees.
 pub(crate) const START_EMPTY: &str = "start-empty";
+
+/// The beginning of the name of a directory with the files that a procedure has replaced.
+pub(crate) const SET_ASIDE: &str = "set-aside";
 
 /// A SQLite file with the last snapshot that an in-memory state machine received.
 pub const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
@@ -226,6 +231,12 @@ impl DataDir {
     #[must_use]
     pub fn copy_path(&self) -> PathBuf {
         temporary(&self.0.join("copy.db"))
+    }
+
+    /// Where a database without page checksums is copied. After the exchange, it names that database
+    /// until that becomes a backup, so it is no [`TEMPORARY`] name.
+    pub(crate) fn exchange_path(&self) -> PathBuf {
+        with_suffix(&self.sqlite(), ".aspen-exchange")
     }
 
     /// Where a copy that a peer sends is kept until it is installed.

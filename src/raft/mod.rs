@@ -45,12 +45,15 @@ mod tests;
 mod timing;
 mod types;
 
+pub(crate) use self::client::requester::Requester;
 pub(crate) use self::corruption::error::{Corruption, ServeError};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
+pub(crate) use self::identity::predecessors::Predecessors;
 pub use self::member_count_limits::MAX_VOTERS;
 pub(crate) use self::network::traffic::longest_transfer;
+pub(crate) use self::network::transport::own_user::OwnUserTcp;
 pub use self::network::transport::tcp::{Connection, Listener, Tcp, Transport};
 pub(crate) use self::network::transport::tls::PeerTls;
 pub use self::network::transport::tls::check_protection;
@@ -66,10 +69,10 @@ pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
 pub(crate) use self::server::respond_while_migrating::respond_while_migrating;
-pub(crate) use self::start::force_new_cluster::assign_cluster;
 pub use self::start::force_new_cluster::{
-    NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
+    NewCluster, NewClusterError, Owner, RecoveryRecord, owner,
 };
+pub(crate) use self::start::force_new_cluster::{assign_cluster, found_cluster};
 pub use self::start_error::StartError;
 pub use self::store::changes::KeyChange;
 pub use self::store::watch_history::{ChangeBatch, KeyFilter};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::disk::health::LockReport;
+use super::identity::predecessors::Predecessors;
 use super::network::transport::tcp::Transport;
 use crate::config::settings::Protection;
 use crate::format::wire::member_settings::ApiProtection;
@@ -51,6 +52,8 @@ pub(crate) struct Options {
     pub(crate) http: Option<String>,
     /// How the API is protected, which the members compare. `None` without an API.
     pub(crate) api_protection: Option<watch::Receiver<ApiProtection>>,
+    /// The clusters that were in this node's place, by its record outside the data directory.
+    pub(crate) predecessors: Predecessors,
     /// Whether the configuration provides for peers. Even a single node listens for them then: see
     /// `accidental_cluster`.
     pub(crate) expects_peers: bool,

@@ -71,6 +71,7 @@ impl From<NodeOptions> for Options {
             disk: options.disk,
             http: None,
             api_protection: None,
+            predecessors: super::Predecessors::default(),
             expects_peers: false,
             waits_for_leader: false,
         }

@@ -2,6 +2,7 @@
 //! the event loop.
 
 use std::mem::discriminant;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -12,6 +13,7 @@ use crate::config::LoadedConfig;
 use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
 use crate::config::settings::Protection;
 use crate::format::wire::member_settings::ApiProtection;
+use crate::fs::{durable, names};
 use crate::http::ListenerAccess;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
@@ -40,7 +42,24 @@ impl Configuration {
         access: ListenerAccess,
         log: telemetry::LoggingHandle,
     ) -> Self {
-        let protection = api_protection::summarize(&loaded.settings.http, &access);
+        let http = &loaded.settings.http;
+        let marker = keys_closed_file(&loaded.settings);
+        if http.insecure
+            && !http.open_keys
+            && !http.has_token_for_keys()
+            && durable::exists(&marker)
+        {
+            access.auth().close();
+            tracing::warn!(
+                target: "aspen::service::reload",
+                MESSAGE_ID = events::CONFIG_DOUBTFUL,
+                ASPEN_SETTING = "http.token",
+                "Configuration: the keys of this node have needed a token before, so they still do. \
+                 To open them to legacy clients again, remove {} and restart the node",
+                marker.display()
+            );
+        }
+        let protection = api_protection::summarize(http, &access);
         Self {
             api_protection: watch::Sender::new(protection),
             throttle: Throttle::new(loaded.settings.migration.share_percent),
@@ -72,6 +91,7 @@ impl Configuration {
                 return vec![reason];
             }
         };
+        super::private_files::close_secrets(&loaded);
         if let Err(error) = self.log.set_filter(&loaded.settings.log.filter) {
             let reason = format!("The log filter was not reloaded: {}", Chain(&error));
             tracing::error!(
@@ -83,7 +103,11 @@ impl Configuration {
             return vec![reason];
         }
         self.throttle.set(loaded.settings.migration.share_percent);
-        let http = self.reload_tls_and_auth(&loaded);
+        self.reload_tokens(&loaded.settings.http);
+        if node.is_some() {
+            self.record_closed_keys(&loaded.settings.http);
+        }
+        let http = self.reload_certificate(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
         let log_file = match self.loaded.settings.log.file {
             Some(_) if is_log_reopened => ", log file",
@@ -93,8 +117,10 @@ impl Configuration {
         let credentials = match (&http, &peers) {
             (Ok(true), Ok(true)) => ", secrets and certificates",
             (Ok(true), _) => ", secrets and certificates for clients only",
-            (_, Ok(true)) if has_peer_credentials => ", secrets and certificates for peers only",
-            _ => "",
+            (_, Ok(true)) if has_peer_credentials => {
+                ", tokens, and secrets and certificates for peers"
+            }
+            _ => ", tokens",
         };
         let (old, new) = (&self.loaded.settings, &loaded.settings);
         let share = match node.is_some_and(Node::is_migrating) {
@@ -173,27 +199,54 @@ impl Configuration {
         reopened.is_ok()
     }
 
-    /// Applies the new certificate, tokens and limits, unless another change in `[http]` needs a
-    /// restart. Returns whether they were applied, or the error message.
-    fn reload_tls_and_auth(&self, loaded: &LoadedConfig) -> Result<bool, String> {
-        let newer = &loaded.settings.http;
-        if self.loaded.settings.http.needs_a_restart_for(newer) {
-            return Ok(false);
-        }
-        let were_keys_open = self.access.auth().are_keys_open();
-        let reloaded = self.access.reload_section(newer);
-        let protection = api_protection::summarize(newer, &self.access);
-        self.api_protection.send_replace(protection);
-        if !were_keys_open && self.access.auth().are_keys_open() {
+    /// Tokens apply even while other keys of `[http]` wait for a restart, or a revoked one would stay
+    /// valid.
+    fn reload_tokens(&self, newer: &HttpSection) {
+        let running = &self.loaded.settings.http;
+        // `open_keys` may be meant for a new address that only this machine reaches.
+        let may_open_keys = !running.needs_a_restart_for(newer);
+        if self.access.auth().reload(newer, may_open_keys) {
             tracing::warn!(
                 target: "aspen::service::reload",
                 MESSAGE_ID = events::CONFIG_DOUBTFUL,
                 ASPEN_SETTING = "http.token",
-                "Configuration: no client and no http.token is left, so everyone who reaches the \
-                 node may now read and write all keys; set http.token to prevent that"
+                "Configuration: requests that needed a token still need one, because a reload opens \
+                 nothing. A restart may open them; set http.token to prevent that"
             );
         }
-        match reloaded {
+        self.access.set_limit(newer);
+        let protection = api_protection::summarize(newer, &self.access);
+        self.api_protection.send_replace(protection);
+    }
+
+    /// `http.insecure` allows a missing certificate as well as a missing token. An operator who needs
+    /// only the former must not open the keys by revoking the last client, not even at the next start.
+    /// Only a node that holds its data directory may call this.
+    pub(super) fn record_closed_keys(&self, http: &HttpSection) {
+        let marker = keys_closed_file(&self.loaded.settings);
+        if !http.insecure || !http.has_token_for_keys() || durable::exists(&marker) {
+            return;
+        }
+        if let Err(error) =
+            durable::create_new(&marker).and_then(|_| durable::fsync_parent(&marker))
+        {
+            tracing::warn!(
+                target: "aspen::service::reload",
+                MESSAGE_ID = events::CONFIG_DOUBTFUL,
+                ASPEN_SETTING = "http.insecure",
+                "Configuration: a start without a token for keys would open them: {}",
+                Chain(&error)
+            );
+        }
+    }
+
+    /// Reads the certificate again, unless a change in `[http]` needs a restart. Returns whether it
+    /// did, or the error message.
+    fn reload_certificate(&self, newer: &HttpSection) -> Result<bool, String> {
+        if self.loaded.settings.http.needs_a_restart_for(newer) {
+            return Ok(false);
+        }
+        match self.access.reload_certificate(newer) {
             Ok(warnings) => {
                 warn_of_certificate(newer, &warnings);
                 Ok(true)
@@ -245,6 +298,10 @@ impl Configuration {
         );
         Err(reason)
     }
+}
+
+fn keys_closed_file(settings: &Sections) -> PathBuf {
+    settings.node.data_dir.join(names::KEYS_CLOSED)
 }
 
 /// Warns about certificates in use that have come close to expiry while the node ran.

@@ -15,7 +15,7 @@ use super::error::NodeError;
 use super::failure::report_setup_failure;
 use super::setup::{Setup, set_up};
 use super::start_steps::{check_thread_limit, listen_for_signals, start_event_loop};
-use super::{Lifecycle, NodeArguments};
+use super::{Lifecycle, NodeArguments, private_files};
 use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
 use crate::telemetry;
@@ -49,6 +49,7 @@ impl Lifecycle {
     /// A step returns `None` if a stop was requested while it ran.
     fn start_and_serve(&mut self, inherited_socket: Option<TcpListener>) -> Result<(), NodeError> {
         self.notify_starting();
+        private_files::close_secrets(&self.configuration.loaded);
         check_thread_limit()?;
         let signals = &mut listen_for_signals()?;
         let locked = self.lock_data_dir()?;
@@ -70,6 +71,9 @@ impl Lifecycle {
             let Some(node) = starting.await? else {
                 return Ok(None);
             };
+            if !self.add_page_checksums(&node, signals).await {
+                return Ok(Some(node));
+            }
             self.start_live_migration(&locked, &node, &storage).await?;
 
             let status = self.notify_ready(&node, &storage, &server, signals).await;

@@ -6,7 +6,7 @@
 //! has been opened once, lines are dropped and not counted.
 
 use super::{counters, events, text};
-use crate::fs::durable;
+use crate::fs::{durable, privacy};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -68,13 +68,18 @@ impl TextLogFile {
     }
 
     /// Opens the file by name, at the start and after rotation. If that fails, the previous file
-    /// stays in use. A new file gets [`MODE`] regardless of the umask; an existing file keeps its
-    /// mode.
+    /// stays in use. A new file gets [`MODE`] regardless of the umask; an existing file is closed
+    /// to other users, because messages can name keys.
     pub(super) fn reopen(&self) -> io::Result<()> {
         let file = match StandardStream::named(&self.path) {
             Some(StandardStream::Output) => io::stdout().as_fd().try_clone_to_owned()?.into(),
             Some(StandardStream::Error) => io::stderr().as_fd().try_clone_to_owned()?.into(),
-            None => durable::open_text_log(&self.path, MODE)?,
+            None => {
+                let file = durable::open_text_log(&self.path, MODE)?;
+                // A file of another user is still good for logging.
+                let _ = privacy::close_open_file(&file);
+                file
+            }
         };
         let mut state = self.state.lock();
         // Without a rotation, this is the same file, and its last line is still incomplete.
@@ -169,11 +174,11 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_file_is_appended_to_and_keeps_its_mode() {
+    fn an_existing_file_is_appended_to_and_closed_to_other_users() {
         let dir = tempfile::tempdir().unwrap();
         let log = log_in(&dir);
         fs::write(log.path(), "before\n").unwrap();
-        fs::set_permissions(log.path(), Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(log.path(), Permissions::from_mode(0o604)).unwrap();
         log.reopen().unwrap();
         log.write(b"after\n");
         assert_eq!(fs::read_to_string(log.path()).unwrap(), "before\nafter\n");

@@ -4,7 +4,6 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
 
 use aspen::format::raft_metadata::encode_position;
 use aspen::storage::log::Log;
@@ -16,9 +15,6 @@ use common::node::{Response, node_on};
 use common::paths::ctl_program;
 use common::{ctl_command, has, listing};
 use serde_json::json;
-
-/// How long to wait before the test fails.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn restore(backup: &Path, dir: &Path) -> Command {
     let (from, dir) = (backup.to_str().unwrap(), dir.to_str().unwrap());
@@ -268,56 +264,6 @@ fn a_legacy_state_machine_can_be_restored_like_a_backup() {
     let address = node.ready();
     put(address, "after", "the restore");
     node.stop().with(0);
-}
-
-/// An operator restores one of three nodes from a backup, though the other two serve.
-#[test(slow)]
-fn a_restored_node_stays_out_of_a_running_cluster_and_the_other_members_keep_serving() {
-    let mut cluster = Cluster::all(&["sqlite"; 3]);
-    put(cluster.address(1), "key", "old");
-    let dir = scratch();
-    let backup = dir.join("backup.db");
-    let backup = backup.to_str().unwrap();
-    let endpoint = |cluster: &Cluster, id| format!("--endpoint=http://{}", cluster.address(id));
-    let made = ctl_command(&[&endpoint(&cluster, 1), "backup", backup]).output();
-    assert_eq!(code_and_text(&made.unwrap()).0, Some(0));
-    cluster.stop(1);
-    put(cluster.address(2), "key", "new");
-
-    let data = cluster.data(1);
-    std::fs::remove_dir_all(&data).unwrap();
-    let mut restore = ctl_command(&["restore", "--from", backup, "--node-id", "1", "--data-dir"]);
-    assert_eq!(
-        code_and_text(&restore.arg(&data).output().unwrap()).0,
-        Some(0)
-    );
-    cluster.start(1);
-    assert_eq!(value(cluster.address(1), "key").as_deref(), Some("old"));
-
-    let endpoints = [1, 2, 3].map(|id| endpoint(&cluster, id));
-    let since = Instant::now();
-    let (code, message) = loop {
-        let found = code_and_text(
-            &ctl_command(&[])
-                .args(&endpoints)
-                .arg("status")
-                .output()
-                .unwrap(),
-        );
-        // Each node may need a moment to answer.
-        if found.1.contains("nodes of different clusters") || since.elapsed() > TIMEOUT {
-            break found;
-        }
-    };
-    assert_eq!(code, Some(1), "{message}");
-    assert!(message.contains("nodes of different clusters"), "{message}");
-    assert!(!message.contains("was removed"), "{message}");
-    while cluster.logged(2, "serves clients, keep the data of that node") == 0 {
-        assert!(since.elapsed() < TIMEOUT, "node 2 never says whose it is");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    put(cluster.address(3), "key", "newer");
-    assert_eq!(value(cluster.address(2), "key").as_deref(), Some("newer"));
 }
 
 /// Kills the restore right before each durable operation, and once more during the next try.

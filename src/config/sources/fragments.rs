@@ -2,6 +2,7 @@
 //! fragment is checked alone, while its place is still known. figment then merges the fragments by
 //! precedence and remembers the origin of each.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt;
 use std::ops::Range;
@@ -146,6 +147,8 @@ pub(crate) struct ConfigSource {
     pub(crate) unreadable_secrets: Vec<String>,
     /// The paths of files that hold secrets, until they are read.
     pub(crate) secret_files: Vec<Fragment>,
+    /// The files from which secrets were read.
+    pub(crate) files_with_secrets: BTreeSet<PathBuf>,
     pub(crate) legacy: LegacySettings,
 }
 

@@ -26,6 +26,11 @@ impl ConfigSource {
         if reader == ReadBy::Probe {
             return self;
         }
+        for fragment in self.fragments.iter().filter(|it| it.key.secret) {
+            if let Origin::File { path, .. } = &fragment.origin {
+                self.files_with_secrets.insert(path.clone());
+            }
+        }
         for file in std::mem::take(&mut self.secret_files) {
             let (key, origin) = (file.key, file.origin);
             let secret_key = file.path.trim_end_matches(FILE_SUFFIX);
@@ -39,6 +44,7 @@ impl ConfigSource {
                     }
                     Ok(text) => {
                         self.add(key, secret_key.into(), Raw::Text(&text), origin);
+                        self.files_with_secrets.insert(path);
                         continue;
                     }
                     Err(_) if reader == ReadBy::Client => continue,

@@ -11,6 +11,8 @@
 //! The marker also explains a write-ahead log that has no Raft log beside it. With the marker, a
 //! killed `restore` left that file, and it is removed. Without the marker, it holds a node's data.
 
+pub(crate) mod replaced_data;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
 use crate::ctl::progress::Steps;
+use crate::format::advice::MEMBER_FILE;
 use crate::format::raft_metadata::LogId;
 use crate::format::{Kind, rfc3339};
 use crate::fs::lock::LockedDir;
@@ -33,14 +36,14 @@ use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::input::standard_stream;
 use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
-use crate::migration::history::{Record, RunInfo, Verified};
+use crate::migration::history::{Record, RunInfo};
 use crate::migration::live;
 use crate::migration::planner::raft_log::stored_log::StoredLog;
 use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
 use crate::migration::summary::DataSummary;
 use crate::os::own_unit;
-use crate::raft::{self, NewCluster, RecoveryRecord};
+use crate::raft::{self, NewCluster, Predecessors, RecoveryRecord};
 use crate::statefile::reader::Source;
 
 /// The default of `cluster.peer_listen`.
@@ -106,9 +109,11 @@ pub(crate) struct Restored {
     name: String,
 }
 
-/// Restores the backup `backup` into `dir`, as the only member `node_id` of a new cluster.
+/// Restores the backup `backup` into `dir`, as the only member `node_id` of a new cluster. That cluster
+/// replaces the data in `in_place_of`, which is `dir` unless the files are moved afterwards.
 pub(crate) fn restore_into(
     dir: &DataDir,
+    in_place_of: &DataDir,
     backup: &Path,
     node_id: u64,
     peer: &str,
@@ -128,8 +133,15 @@ pub(crate) fn restore_into(
     // The path goes into the record of the restore. Make it absolute, because a later reader does
     // not know the current working directory.
     let from = std::path::absolute(backup).unwrap_or_else(|_| backup.to_owned());
-    let copy = |source: &Path| copy_backup(source, &target, &run_info, &control);
-    let (converted, from) = match &stream {
+    let copy = |source: &Path| {
+        let source = verify_backup::resolve_path(source)?;
+        let replaced = replaced_data::predecessors(in_place_of, &source)?;
+        Ok((
+            copy_backup(&source, &target, &run_info, &control)?,
+            replaced,
+        ))
+    };
+    let ((converted, replaced), from) = match &stream {
         Some(stream) => (
             stream.as_file(&dir.path().join(RECEIVED), copy)?,
             stream.name.clone(),
@@ -146,7 +158,7 @@ pub(crate) fn restore_into(
     let missing = format!("all that was written after {last}, the last one in the backup");
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
-        let bootstrapped = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
+        let bootstrapped = raft::found_cluster(&log, applied, node_id, peer, &recovery, replaced)?;
         recovery.append_to_history(dir)?;
         let (_, record, _) = converted.publish_to(&target, IfExists::Fail, &control)?;
         Ok::<_, CtlError>((bootstrapped, record))
@@ -175,12 +187,14 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     if options.consent.dry_run {
         return Err(CtlError::Usage("--dry-run needs --replace".to_owned()));
     }
+    let dir = DataDir::new(data_dir);
     let Restored {
         bootstrapped,
         record,
         name,
     } = restore_into(
-        &DataDir::new(data_dir),
+        &dir,
+        &dir,
         &verify_backup::newest_in(&options.from)?,
         node_id,
         &options.peer,
@@ -217,13 +231,12 @@ fn copy_backup(
     control: &Control<'_>,
 ) -> Result<Converted, CtlError> {
     let request = Conversion {
-        source: &verify_backup::resolve_path(source)?,
+        source,
         target,
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
         files_to_retire: &[],
-        verify: Verified::Full,
         extra_bytes: 0,
         run_info,
     };
@@ -257,9 +270,6 @@ pub(crate) fn new_recovery_record(
 /// The extra setting that a restored node needs: a restore always creates SQLite, whatever the
 /// format of the backup.
 const SQLITE_SETTING: &str = ", storage_backend = \"sqlite\"";
-
-/// Where `aspen-node.service` has its copy of the cluster file.
-pub(super) const MEMBER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
 
 /// The command that brings a node of another cluster into `cluster_id`.
 pub(crate) fn join_command(file: &Path, cluster_id: &str) -> String {
@@ -419,7 +429,7 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
         "Node {node_id} of cluster {cluster_id} is going to be the only member of a new cluster, at {peer}.\n\
          {contents}\n\
          What may be missing: {missing}.\n\
-         The other nodes of the old cluster must never be started on their data again."
+         The other nodes of the old cluster stop serving when they reach this one."
     );
     if !options.yes && !output::ask_yes_or_no(&question)? {
         let reason =
@@ -429,7 +439,8 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     let from = format!("cluster {cluster_id}");
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     recovery.append_to_history(&dir)?;
-    let bootstrapped = raft::found_cluster(&log, applied, node_id, &peer, &recovery)?;
+    let others = Predecessors::default();
+    let bootstrapped = raft::found_cluster(&log, applied, node_id, &peer, &recovery, others)?;
     drop(locked);
     if json {
         let (id, at) = (&bootstrapped.cluster_id, bootstrapped.at.index);

@@ -8,13 +8,13 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::cluster::{differences, is_ready, not_ready, or_dash};
-use super::restore::{MEMBER_FILE, join_command};
+use super::restore::join_command;
 use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
 use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::advice::{NEEDS_NEW_ID, NodeState, next_step};
+use crate::format::advice::{MEMBER_FILE, NEEDS_NEW_ID, NodeState, next_step};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::format::wire::api::responses::{LiveMigration, Member, Members, without_node_id};
 use crate::fs::shell_quote;
@@ -257,7 +257,10 @@ fn notes_on_corruption(node: &ReachableNode) -> Vec<String> {
             format!("node {id} has no page checksums, so it could serve a corrupt value");
         // A corrupt node refuses to compact, and its repair adds them.
         if integrity.damage.is_none() {
-            note.push_str(". To add them, run on that node: aspenctl compact");
+            note.push_str(
+                ". Adding them needs free space, and no other program may have the database open. \
+                 To try now, run on that node: aspenctl compact",
+            );
         }
         notes.push(note);
     }

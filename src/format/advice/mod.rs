@@ -80,6 +80,9 @@ pub(crate) enum NodeState {
     Missing(MissingData),
 }
 
+/// Where `aspen-node.service` has its copy of the cluster file.
+pub(crate) const MEMBER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
+
 /// It is short, because a fenced node sends it to its peers, which cut off long texts.
 fn replace_member(has_systemd: bool) -> &'static str {
     if has_systemd {
@@ -136,7 +139,9 @@ fn next_step_on(state: &NodeState, has_systemd: bool) -> String {
         how_to_stop = " with `systemctl stop aspen-node`";
     }
     match state {
-        NoRecentBackup => format!("Run `{back_up}`. If this note returns, raise raft.log_keep"),
+        NoRecentBackup => format!(
+            "Run `{back_up}`. If this note returns, back up more often, or enlarge the disk"
+        ),
         ServingCorruptData {
             repair: Lossless(repair),
         } => format!("{LOSSLESS}: run `{repair}`"),

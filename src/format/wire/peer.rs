@@ -124,6 +124,9 @@ pub enum Verdict {
     Barred(String),
     /// The connection is refused for now: the listening node is migrating its data.
     Migrating(MigrationProgress),
+    /// As [`Verdict::Barred`], but for good: a restore or `new-cluster` on the listening node has
+    /// replaced the connecting node's cluster with the one of this ID.
+    Replaced(String),
 }
 
 /// The progress of a node's migration.
@@ -186,6 +189,9 @@ pub enum Call {
     ReadIndexWithVote(Option<Vote>),
     /// Asks for the receiver's last vote; answered by [`Answer::LastVote`].
     LastVote,
+    /// As [`Call::Write`]. An idempotent write may have an index that was committed before its first
+    /// copy was sent. From protocol 5 on.
+    WriteAfter(Vec<(Request, Option<u64>)>),
 }
 
 /// A node's report on itself, for an operator who queries another node.

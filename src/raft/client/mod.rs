@@ -2,7 +2,8 @@
 //! It uses `leader` and the modules before that.
 //!
 //! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
-//! is idempotent. The caller sets how long a request waits for a leader to be elected.
+//! is idempotent. The caller sets how long a request waits for a leader to be elected. `requester`
+//! and `forgotten` keep a late copy of a write out of the log.
 //!
 //! The leader confirms reads (`read_index`) in one of two ways:
 //!
@@ -25,9 +26,11 @@
 //! only.
 
 pub(crate) mod feature_level;
+mod forgotten;
 mod forward_command;
 pub(crate) mod read_batcher;
 mod read_index;
+pub(crate) mod requester;
 mod write_batcher;
 
 use std::sync::Arc;
@@ -40,6 +43,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::requester::Requester;
 use self::write_batcher::PendingWrite;
 use super::context::Context;
 use super::leader::leadership_transfer::is_established_leader;
@@ -127,6 +131,7 @@ impl LeaderClient {
     pub(super) async fn write(
         &self,
         request: Request,
+        mut requester: Requester,
         time_limit: Duration,
     ) -> Result<AppliedWrite, RequestError> {
         let began = Instant::now();
@@ -136,7 +141,17 @@ impl LeaderClient {
         let bytes = request.bytes();
         // After an unconfirmed attempt, a later refusal does not prove that nothing was done.
         let mut unconfirmed = false;
+        // The attempts of this node need an `after` too, if the client has sent none.
+        let has_own_after = idempotent && requester.after.is_none();
+        if has_own_after {
+            requester.after = Some(self.last_log_index());
+        }
         loop {
+            match requester.is_stale() {
+                true if unconfirmed => return Err(RequestError::Unconfirmed),
+                true => return Err(RequestError::Stale),
+                false => {}
+            }
             let result = match self.write_refusal() {
                 // Refuse without queuing: earlier writes in the queue may be waiting for the disk.
                 Some(result) => result,
@@ -147,8 +162,12 @@ impl LeaderClient {
                 }
                 None => {
                     let (result, reply) = oneshot::channel();
-                    let request = request.clone();
-                    match self.queue.send(PendingWrite { request, result }) {
+                    let write = PendingWrite {
+                        request: request.clone(),
+                        requester,
+                        result,
+                    };
+                    match self.queue.send(write) {
                         Ok(()) => {
                             match traffic.timeout(remaining(REQUEST_TIME), bytes, reply).await {
                                 Some(Ok(result)) => result,
@@ -163,6 +182,12 @@ impl LeaderClient {
             unconfirmed |= result == WriteResult::Unconfirmed;
             let time_left = match result {
                 WriteResult::Written { index, outcome } => return AppliedWrite::of(index, outcome),
+                WriteResult::Forgotten if unconfirmed => return Err(RequestError::Unconfirmed),
+                // This node's log is far behind, and none of its attempts has had an effect.
+                WriteResult::Forgotten if has_own_after && requester.after.take().is_some() => {
+                    continue;
+                }
+                WriteResult::Forgotten => return Err(RequestError::Forgotten),
                 WriteResult::DiskFull(reason) if !unconfirmed => {
                     return Err(RequestError::DiskFull(reason));
                 }
@@ -198,7 +223,12 @@ impl LeaderClient {
     /// recent enough.
     pub(super) fn confirmation(&self, consistency: Consistency) -> Option<Confirmation> {
         let age = || self.last_confirmed_round.lock().map(|at| at.elapsed());
+        let cluster = &self.context.peers.local().cluster;
         match consistency {
+            // A fenced node gets no confirmation, so the read fails with the reason.
+            Consistency::Stale | Consistency::Bounded(_) if cluster.is_superseded() => {
+                Some(Confirmation::Majority)
+            }
             Consistency::Stale => None,
             _ if self.is_up_to_date_sole_member() => None,
             Consistency::Linearizable => Some(Confirmation::Majority),
@@ -423,11 +453,13 @@ impl LeaderClient {
 
     /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect,
     /// so that the next leader can be asked. After an error, the call may have taken effect.
+    ///
+    /// `call` runs once there is a connection, and gets its protocol. It may decide to send nothing.
     async fn forward(
         &self,
         id: u64,
         address: &str,
-        call: Call,
+        call: impl FnOnce(u32) -> Option<Call>,
         time_limit: Duration,
     ) -> Result<Option<Answer>, PeerError> {
         let link = tokio::select! {
@@ -435,8 +467,14 @@ impl LeaderClient {
             link = self.context.peers.link(id, address, CONNECT_TIME) => link,
             () = self.until_deposed(id) => return Ok(None),
         };
-        let answered = async { link?.call(&call, time_limit).await };
-        match answered.await {
+        let answered = match link {
+            Ok(link) => match call(link.protocol()) {
+                Some(call) => link.call(&call, time_limit).await,
+                None => return Ok(None),
+            },
+            Err(error) => Err(error),
+        };
+        match answered {
             Ok(Answer::NoMember(at)) => {
                 self.context.peers.local().cluster.record_removal(at);
                 Ok(None)

@@ -41,6 +41,7 @@ struct ClusterFacts {
     members: BTreeMap<u64, String>,
     feature_level: u32,
     fenced: Option<String>,
+    is_superseded: bool,
     /// The log index of the latest membership without this node that a peer has reported.
     removed_at: Option<u64>,
 }
@@ -144,6 +145,21 @@ impl ClusterView {
                 "This node takes no part in the cluster: {reason}"
             );
         }
+    }
+
+    /// Fences this node, also at every later start, because another cluster has the data that clients
+    /// want. The record may have to wait for disk space, and the fencing does not wait for the record.
+    pub(crate) fn supersede(&self, reason: &str) {
+        if let Some((log, _)) = self.recorder.log_and_path.get() {
+            records::save_superseded(log, reason);
+        }
+        self.state.write().is_superseded = true;
+        self.fence(reason);
+    }
+
+    /// Whether [`Self::supersede`] was called. Then not even a stale read is answered.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.state.read().is_superseded
     }
 
     /// Whether a peer has reported a membership that lacks this node and is newer than the local

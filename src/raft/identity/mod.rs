@@ -6,5 +6,6 @@ pub(crate) mod http_addresses;
 pub(crate) mod known_peers;
 pub(crate) mod leader_contact;
 pub(crate) mod peer_identities;
+pub(crate) mod predecessors;
 pub(crate) mod recorder;
 pub(crate) mod records;

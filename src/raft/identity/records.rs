@@ -12,8 +12,12 @@ use crate::format::wire::peer::Process;
 use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log};
 
-/// Key of the reason why this node is fenced at every start: its log, or all its data, was lost.
+/// Key of the reason why this node is fenced at every start: its log or all its data was lost, or its
+/// cluster was replaced.
 const ORPHANED: &str = "orphaned";
+
+/// Key of a flag beside [`ORPHANED`]: unless it is empty, another cluster has the data that clients want.
+const SUPERSEDED: &str = "superseded";
 
 /// Key of the incarnation, 16 bytes, little-endian: see
 /// [`LocalNode`](crate::raft::network::LocalNode).
@@ -107,6 +111,7 @@ pub(crate) fn record_incarnations(
 /// [`record_orphaned`], and gives this node a new incarnation.
 pub(crate) fn forget_others(log: &Log, path: &Path) -> Result<(), StartError> {
     record_incarnations(log, &BTreeMap::new(), path)?;
+    log.set_meta(SUPERSEDED, b"")?;
     log.set_meta(ORPHANED, b"")?;
     Ok(log.set_meta(INCARNATION, &rand::random::<u128>().to_le_bytes())?)
 }
@@ -174,9 +179,15 @@ pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError>
     Ok(log.set_meta(ORPHANED, reason.as_bytes())?)
 }
 
-/// Like [`record_orphaned`], but does not wait for the disk.
-pub(crate) fn save_orphaned(log: &Log, reason: &str) {
+/// Like [`record_orphaned`], for data that another cluster's has superseded. Does not wait for the disk.
+pub(crate) fn save_superseded(log: &Log, reason: &str) {
     log.save_meta(ORPHANED, reason.as_bytes(), Box::new(drop));
+    log.save_meta(SUPERSEDED, &[1], Box::new(drop));
+}
+
+/// Whether [`save_superseded`] has recorded the reason of [`orphaned`].
+pub(crate) fn is_superseded(log: &Log) -> Result<bool, StartError> {
+    Ok(log.meta(SUPERSEDED)?.is_some_and(|flag| !flag.is_empty()))
 }
 
 /// The reason that [`record_orphaned`] has recorded, if any.

@@ -32,6 +32,7 @@ use crate::format::wire::peer::{Hello, MigrationProgress, Process, Purpose, Verd
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
+use crate::raft::identity::predecessors::replaced_message;
 
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
@@ -176,6 +177,14 @@ where
         Verdict::Barred(reason) => {
             local.cluster.fence(&sanitize(&reason));
             return Err(refused(&reason));
+        }
+        Verdict::Replaced(successor) => {
+            let reason = sanitize(&replaced_message(to, &successor));
+            // Only a member's place can be taken.
+            if local.cluster.is_member(to) {
+                local.cluster.supersede(&reason);
+            }
+            return Err(HandshakeError::Refused(reason));
         }
     };
     if compatibility::common_protocol([protocol; 2]).is_none() {

@@ -22,6 +22,7 @@ use crate::raft::identity::http_addresses::HttpAddresses;
 use crate::raft::identity::known_peers::KnownPeers;
 use crate::raft::identity::leader_contact::LeaderContact;
 use crate::raft::identity::peer_identities::PeerIdentities;
+use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::recorder::Recorder;
 use crate::raft::identity::records;
 use crate::raft::start_error::StartError;
@@ -36,6 +37,7 @@ pub(crate) struct LocalNode {
     pub(crate) connector: Connector,
     pub(crate) cluster: Arc<ClusterView>,
     pub(crate) known: KnownPeers,
+    pub(crate) predecessors: Predecessors,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) leader_contact: LeaderContact,
     /// Signals that the connections to a peer may have to close.
@@ -60,6 +62,7 @@ impl LocalNode {
             history: Vec::new(),
             connector: Connector::new(),
             known: KnownPeers::new(Arc::clone(&cluster), Arc::clone(&recorder), changes.clone()),
+            predecessors: Predecessors::default(),
             cluster,
             recorder,
             leader_contact: LeaderContact::default(),
@@ -78,6 +81,7 @@ impl LocalNode {
     ) -> Result<(), StartError> {
         self.process.incarnation = records::incarnation(log)?;
         (self.process.starts, self.history) = records::count_start(log, self.process)?;
+        self.predecessors = Predecessors::load(log)?;
         let incarnations = records::peer_incarnations(log, &path)?;
         let last_processes = records::last_processes(log, &path)?;
         *self.known.identities.write() =

@@ -153,7 +153,6 @@ impl Node {
     ) -> Result<Members, CommandError> {
         let checked = self.0.service.settings.check_newcomer(id, &peer).await;
         checked.map_err(CommandError::Refused)?;
-        self.prepare_for_new_member().await?;
         self.change_members(Command::SetMember { id, peer, voter })
             .await
     }

@@ -7,6 +7,7 @@ mod compact;
 mod integrity;
 mod keys;
 mod live_migration;
+mod page_checksums;
 mod set_voters;
 mod status;
 mod stop;
@@ -111,7 +112,13 @@ impl Node {
         let is_empty_initial_member = opened.alone && !opened.has_keys && opened.recovery.is_none();
         let may_be_member =
             options.expects_peers && is_empty_initial_member && !options.names_peers();
+        let may_replace_cluster =
+            options.expects_peers && opened.founding.is_some_and(|it| it.is_first_start);
         let node = Self::start_on(opened, dir, state_machine, options).await?;
+        if may_replace_cluster {
+            // The leader of the old cluster calls within this time, and is fenced before a client is served here.
+            tokio::time::sleep(network::CONNECT_TIME).await;
+        }
         if may_be_member {
             accidental_cluster::wait_for_former_peers(&node.0.context).await;
         }
@@ -441,9 +448,10 @@ fn start_maintenance(
     offered: Offered,
 ) -> [AbortHandle; 8] {
     let context = &service.leader.context;
+    let backups = &service.comparison.digests().scrubber.backups;
     [
         membership_watcher::start(&service.leader),
-        log_compaction::start(context, options.log_keep, &service.snapshot_files),
+        log_compaction::start(context, options.log_keep, &service.snapshot_files, backups),
         periodic_comparison::start(context, &service.comparison, options.compare),
         expire_keys::start(&service.leader),
         lag.watch(&context.raft),

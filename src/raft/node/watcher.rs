@@ -52,7 +52,8 @@ impl Node {
     ) -> Result<Watch, ServeError<WatchError>> {
         self.require_servable(Consistency::Linearizable)?;
         let history = Arc::clone(&self.0.context.history);
-        if after.is_none_or(|after| after > history.span().1) {
+        let is_superseded = self.0.context.peers.local().cluster.is_superseded();
+        if is_superseded || after.is_none_or(|after| after > history.span().1) {
             self.0.client.confirm_shared(Confirmation::Majority).await?;
         }
         let (floor, last) = history.span();

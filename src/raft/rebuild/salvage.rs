@@ -24,6 +24,7 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
+use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::start::cluster_formation::initial_membership;
 use crate::raft::start::force_new_cluster::{RecoveryRecord, found_cluster};
 use crate::statefile::reader::salvage::{self, LostKeys, Salvaged, SalvagedSink};
@@ -293,7 +294,9 @@ impl Salvage {
             publish(&temporary, &copy)?;
         }
         self.recovery.append_to_history(dir)?;
-        found_cluster(&log, None, self.node_id, &self.peer, &self.recovery).map_err(Box::new)?;
+        let others = Predecessors::default();
+        found_cluster(&log, None, self.node_id, &self.peer, &self.recovery, others)
+            .map_err(Box::new)?;
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use crate::format::wire::peer::{Hello, Process, Purpose, Verdict};
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
+use crate::raft::identity::predecessors::replaced_message;
 use crate::raft::network::handshake::introduction::{Introduction, introduced};
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, read_introduced, rejected, sanitize, write,
@@ -41,6 +42,9 @@ where
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::fence_if_listed(local, &hello).await;
             local.cluster.fenced().map_or(refusal, Verdict::Refused)
+        }
+        Err(Verdict::Replaced(successor)) if !introduction.knows_replaced => {
+            Verdict::Barred(replaced_message(local.id(), &successor))
         }
         Err(refusal) => refusal,
         Ok(common) => match &hello.purpose {
@@ -75,6 +79,11 @@ where
         Verdict::Refused(reason) | Verdict::OtherCluster(reason) | Verdict::Barred(reason) => {
             Err(rejected(reason))
         }
+        Verdict::Replaced(_) => Err(rejected(format!(
+            "node {} belongs to cluster {}, which this one has replaced, and is now barred",
+            hello.from,
+            sanitize(&hello.cluster)
+        ))),
     }
 }
 
@@ -256,6 +265,9 @@ fn check_hello(
         Some((cluster, provisional)) if cluster == hello.cluster => {
             (cluster, !provisional || !hello.provisional)
         }
+        Some((cluster, _)) if is_from_predecessor(hello, local) => {
+            return Err(Verdict::Replaced(cluster));
+        }
         Some(cluster) => {
             choose_cluster_id(hello, peers, cluster).map_err(|verdict| match verdict {
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
@@ -278,6 +290,17 @@ fn check_hello(
         cluster_id,
         is_cluster_id_final,
     })
+}
+
+/// Whether the connecting node's cluster still lists this node, although this node has replaced it.
+fn is_from_predecessor(hello: &Hello, local: &LocalNode) -> bool {
+    let [_, listed_at] = &hello.addresses;
+    let own_address = local.cluster.address_of(local.id());
+    !hello.provisional
+        && !listed_at.is_empty()
+        && local
+            .predecessors
+            .include(&hello.cluster, listed_at, &own_address)
 }
 
 /// Why one of the two nodes cannot read what the other's cluster writes, if so.

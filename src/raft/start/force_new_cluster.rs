@@ -1,7 +1,7 @@
 //! Founds a cluster of one node on data that another cluster wrote. The node must not be running.
 //!
 //! The log gets two more entries: this node as the only member, and the new cluster's id. The
-//! directory gets another identity, so that nodes of the old cluster are refused from then on.
+//! directory gets another identity, so that nodes of the old cluster are fenced when they call.
 //! Further members are added in the usual way.
 
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
+use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log, LogError};
@@ -180,15 +181,18 @@ fn ends_before(log: &Log, entry: LogId) -> bool {
 /// `applied` is the last entry of the state machine. A log that is new, or ends before that entry,
 /// continues after it. `None` is enough if the log is known to reach that entry.
 ///
+/// The new cluster replaces that of an existing log, and those in `replaced`.
+///
 /// # Errors
 /// When the log cannot be opened or written. Its unapplied entries are then still there, but it may
 /// already have the new cluster's identity.
-pub fn found_cluster(
+pub(crate) fn found_cluster(
     log: &Path,
     applied: Option<LogId>,
     node_id: u64,
     address: &str,
     recovery: &RecoveryRecord,
+    mut replaced: Predecessors,
 ) -> Result<NewCluster, NewClusterError> {
     let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
@@ -217,6 +221,11 @@ pub fn found_cluster(
         provisional: false,
         since: Some(cluster_id_index),
     };
+    // This comes first, because the new identity overwrites the only record of the old one.
+    replaced.add(Predecessors::load(&opened)?);
+    let former = records::recorded(&opened, log).ok().flatten();
+    replaced.clusters.extend(former.map(|it| it.cluster_id));
+    replaced.save(&opened)?;
     records::record(&opened, &identity, log)?;
     records::forget_others(&opened, log)?;
     opened.set_meta(RECOVERY, &serde_json::to_vec(recovery)?)?;

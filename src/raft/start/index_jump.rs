@@ -2,41 +2,100 @@
 //!
 //! Clients hold indexes of the old cluster, as fencing tokens and as positions of watches. How far it
 //! came is unknown, and one backup may be restored twice. So the new index is taken from the time of
-//! day: no cluster commits an entry in each microsecond.
+//! day: no cluster commits an entry in each microsecond. A clock can be behind, so the new index also lies
+//! beyond the highest one that is known of the clusters that were replaced.
 
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::force_new_cluster::RecoveryRecord;
+use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::LogId;
+use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::store::state_machine::RaftAdapter;
+use crate::storage::log::{Log, LogError};
 
 /// 2026-01-01. From then on, microseconds stay below 2^52 for 140 years, so JavaScript can hold them.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 /// For a machine whose clock is not set: three years of 10,000 writes a second.
 const LEAST_JUMP: u64 = 1_000_000_000_000;
 
-/// Replays the log. Then skips ahead, if the log still ends with the entry `bootstrapped`.
+/// How this node has founded its cluster on the data of another one.
+#[derive(Clone, Copy)]
+pub(crate) struct Founding {
+    /// The index of the entry with the new cluster's ID.
+    index: u64,
+    /// Whether no node has led the new cluster yet.
+    pub(crate) is_first_start: bool,
+    /// The time of the command.
+    at: SystemTime,
+    /// See [`Predecessors::index`].
+    replaced_index: u64,
+}
+
+impl Founding {
+    /// `None` if the node has founded no such cluster. The first start also adds `known_outside` to the
+    /// predecessors in the log: the command cannot find them if the data directory was lost.
+    pub(super) fn read(
+        log: &Log,
+        identity: Option<&NodeIdentity>,
+        recovery: Option<&RecoveryRecord>,
+        known_outside: &Predecessors,
+    ) -> Result<Option<Self>, LogError> {
+        let Some(index) = identity.and_then(|identity| identity.since) else {
+            return Ok(None);
+        };
+        let is_first_start = log.bounds().last.is_some_and(|last| last.index == index)
+            && log.vote().is_some_and(|vote| !vote.committed);
+        let mut predecessors = Predecessors::load(log)?;
+        if is_first_start {
+            predecessors.add(known_outside.clone());
+            predecessors.save(log)?;
+        }
+        let at = recovery.and_then(|it| OffsetDateTime::parse(&it.at, &Rfc3339).ok());
+        Ok(Some(Self {
+            index,
+            is_first_start,
+            at: at.map_or(SystemTime::UNIX_EPOCH, SystemTime::from),
+            replaced_index: predecessors.index,
+        }))
+    }
+}
+
+/// Replays the log. Then skips ahead, if the log still has the entries that founded the cluster: the
+/// jump purges them, and no member is added before that.
 pub(super) async fn replay_and_jump(
     adapter: &mut RaftAdapter,
-    bootstrapped: Option<u64>,
+    founding: Option<Founding>,
 ) -> io::Result<()> {
-    let last = adapter.log.bounds().last;
-    let Some(last) = last.filter(|last| {
-        Some(last.index) == bootstrapped && adapter.log.vote().is_some_and(|it| !it.committed)
-    }) else {
+    let Some(founding) = founding else {
         return adapter.replay().await;
     };
-    // This node is the only voter, so all that it has stored is committed.
-    adapter.log.save_committed(Some(last));
+    let bounds = adapter.log.bounds();
+    if founding.is_first_start {
+        // This node is the only voter, so all that it has stored is committed.
+        adapter.log.save_committed(bounds.last);
+    }
     adapter.replay().await?;
-    // The copy of a live migration needs a log without a gap.
-    let machine = &adapter.state_machine;
-    if machine.applied().last_applied != Some(last) || machine.is_migrating() {
+    let purged = bounds.last_purged.map(|purged| purged.index);
+    let is_due = |last: &LogId| Some(founding.index) > purged && founding.index <= last.index;
+    let Some(last) = bounds.last.filter(is_due) else {
+        return Ok(());
+    };
+    // A corrupt state machine may be unable to apply the log. Then the start after its repair jumps.
+    let applied = adapter.state_machine.applied();
+    if applied.last_applied != Some(last) || applied.membership.membership.nodes.len() > 1 {
         return Ok(());
     }
+    // After a boot, the clock may be behind the one that the command has seen.
+    let now = SystemTime::now().max(founding.at);
     let index = index_after(
-        last.index,
-        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+        last.index.max(founding.replaced_index),
+        now.duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default(),
     );
     adapter.skip_to(LogId { index, ..last }).await
 }

@@ -55,17 +55,8 @@ pub(crate) async fn fence_if_listed(local: &LocalNode, hello: &Hello) {
         sanitize(&hello.cluster),
         next_step(&NodeState::LostMember)
     );
-    let reason = cause.clone();
-    let is_accident = blocking(move || {
-        let identity = records::recorded(&log, &path).ok().flatten();
-        let is_accident = identity.is_some_and(|identity| identity.since.is_none());
-        if is_accident {
-            // The record may have to wait for disk space, and the fencing must not.
-            records::save_orphaned(&log, &reason);
-        }
-        is_accident
-    });
-    if is_accident.await.unwrap_or(false) {
-        local.cluster.fence(&cause);
+    let identity = blocking(move || records::recorded(&log, &path)).await;
+    if matches!(identity, Ok(Ok(Some(identity))) if identity.since.is_none()) {
+        local.cluster.supersede(&cause);
     }
 }

@@ -312,8 +312,17 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         missing: String::new(),
     };
     let address = &cluster.addresses[&3];
-    let bootstrapped =
-        in_a_test(|| crate::raft::found_cluster(&log, None, 3, address, &recovery).unwrap());
+    let bootstrapped = in_a_test(|| {
+        crate::raft::found_cluster(
+            &log,
+            None,
+            3,
+            address,
+            &recovery,
+            crate::raft::Predecessors::default(),
+        )
+        .unwrap()
+    });
     cluster.start(3).await;
     cluster.stop(3).await;
     let purged = in_a_test(|| Log::open(&log, None).unwrap().bounds().last_purged);

@@ -102,23 +102,22 @@ pub(crate) const OLD_BACKUP: Fault = Fault {
     },
 };
 
-/// An operator restores one member from an old backup, though the others serve. It is a cluster of
-/// its own at the member's address, and nothing of it gets into the other one.
+/// An operator tests an old backup on the machine of a member that has lost its data. That is a cluster
+/// of its own at the member's address, and nothing of it gets into the other one.
 pub(crate) const RESTORED: Fault = Fault {
     name: "restored",
     inject: |testbed, rng| {
         let victim = victim(testbed, rng);
-        let (dir, data) = (scratch(), testbed.data(victim));
-        let backup = dir.join("backup.db");
+        let dir = scratch();
+        let (backup, data) = (dir.join("backup.db"), dir.join("drill"));
         std::fs::write(&backup, backup_of(testbed, victim)).unwrap();
         std::thread::sleep(random_duration(rng));
         testbed.kill(victim);
-        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::remove_dir_all(testbed.data(victim)).unwrap();
         let mut restore = Command::new(ctl_program());
         restore.args(["restore".as_ref(), "--from".as_ref(), backup.as_os_str()]);
         restore.args(["--data-dir".as_ref(), data.as_os_str()]);
         restore.arg(format!("--node-id={victim}"));
-        restore.arg(format!("--peer={}", testbed.peer(victim)));
         let restored = restore.output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
         let (node, http) = start_beside(testbed, victim, &dir, &data, 7000);

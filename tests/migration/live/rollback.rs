@@ -51,26 +51,13 @@ fn a_migration_by_hand_in_the_directory_has_every_write() {
 }
 
 #[test(slow)]
-fn a_new_cluster_has_every_write_and_adds_no_member_while_its_log_has_the_old_one() {
-    let (dir, hold) = (stopped_midway(), Hold::at(COPY));
+fn a_new_cluster_has_every_write_and_migrates_before_it_serves_so_that_its_index_skips_ahead() {
+    let (dir, hold) = (stopped_midway(), Hold::at("nowhere"));
     let founded = ctl(&format!("new-cluster --yes --data-dir={}", dir.display()));
     assert_eq!(founded.code, 0, "{founded:?}");
-    let [own, peer] = [(); 2].map(|()| common::node::reserved_address().to_string());
-    let launch = launch(&dir, &hold).env("ASPEN_CLUSTER__PEER_LISTEN", own);
-    let mut node = launch.env("ASPEN_RAFT__LOG_KEEP", "64MiB").start();
+    let mut node = launch(&dir, &hold).start();
     let address = node.ready();
+    assert!(dir.join(S).exists() && !dir.join(MARKER).exists());
     assert_changed(address);
-    let add = || {
-        send_request(
-            address,
-            "POST",
-            "/admin/members",
-            Some(&json!({"id": 2, "peer": peer, "role": "learner"})),
-        )
-    };
-    assert!(add().body.contains("wait-migration"), "{:?}", add());
-    hold.release();
-    until_switched(address);
-    add();
-    assert!(status(address)["last_purged"].as_u64() > Some(1234));
+    assert!(put(address, "later", "1") > 1_000_000_000_000);
 }

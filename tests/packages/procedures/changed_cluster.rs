@@ -131,7 +131,8 @@ impl Cluster<'_> {
         ));
         self.run(&format!("sed -i /10.0.0.3:/d {COPY}"));
         let printed = self.run("aspenctl restore --from backup.db --replace --yes");
-        assert!(printed.contains("still serve the old cluster") && !printed.contains("Done"));
+        assert!(printed.contains("Done"), "{printed}");
+        refused(&self.machines[2], "aspenctl get later", 75);
         assert!(
             self.run(&format!("{} {VIA}", printed_join(&printed)))
                 .contains("Done")
@@ -222,7 +223,7 @@ fn listed_clusters<'a>(printed: &'a str, node: &str) -> [&'a str; 2] {
 }
 
 #[test]
-fn a_second_cluster_is_reported_on_both_sides_and_only_the_operator_chooses() {
+fn a_replaced_cluster_is_fenced_and_only_the_operator_chooses_between_two_that_serve() {
     on_machines(3, |machines| {
         let [first, second, third] = machines else {
             unreachable!()
@@ -245,10 +246,10 @@ fn a_second_cluster_is_reported_on_both_sides_and_only_the_operator_chooses() {
         for returning in [second, third] {
             assert_reported(returning);
             returning.ok("systemctl start aspen-node");
-            assert_reported(returning);
-            assert_reported(first);
+            returning.wait_until(
+                "aspenctl status >/run/said || true; grep -q 'has replaced this cluster' /run/said",
+            );
         }
-        refused(second, &format!("aspenctl join {COPY} --replace {VIA}"), 65);
         // As a learner, the second can be replaced without the third.
         run(
             second,

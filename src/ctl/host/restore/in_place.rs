@@ -25,7 +25,7 @@ use crate::fs::names::DataDir;
 use crate::migration::planner::messages::corruption;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
-    cluster, so do not go on while other members serve.";
+    cluster, and the other members of its present one stop serving.";
 
 pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bool, CtlError> {
     let Some(node_id) = options.node_id else {
@@ -79,6 +79,7 @@ pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bo
     plan.add(DataStep::Restore {
         from,
         dir: restored.clone(),
+        in_place_of: dir.clone(),
         node_id,
         peer: options.peer.clone(),
     });

@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -32,7 +33,7 @@ use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
 use crate::config::sections::Sections;
 use crate::config::settings::Backend;
-use crate::ctl::commands::restore::{RestoreOptions, join_command};
+use crate::ctl::commands::restore::{RestoreOptions, join_command, replaced_data};
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, STATUS, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
@@ -48,6 +49,9 @@ use crate::migration::planner::messages::commands::restore_in;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, Source};
+
+/// How long the summary waits for the former members to stop serving.
+const FENCING_TIME: Duration = Duration::from_secs(6);
 
 pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
     let RestoreOptions { from, consent, .. } = options;
@@ -117,7 +121,13 @@ fn summary(own: &OwnService, facts: &RestoreFacts) -> FactSheet {
     let join = join_command(&own.service.cluster_file(), restored);
     let others = &facts.other_clusters;
     let mut sheet = if others.0.is_empty() {
-        let peers = left_behind(facts, restored);
+        // The old leader is fenced by now, and its followers are when they next call.
+        let deadline = Instant::now() + FENCING_TIME;
+        let mut peers = left_behind(facts, restored);
+        while !peers.is_empty() && Instant::now() < deadline {
+            std::thread::sleep(FENCING_TIME / 20);
+            peers = left_behind(facts, restored);
+        }
         summary::done_unless_left_behind(&outcome, &peers, "still serve the old cluster", &join)
     } else {
         FactSheet::new(format!(
@@ -141,6 +151,8 @@ fn read_facts(own: &OwnService, from: &Path, host: &HostFacts) -> Result<Restore
     let dir = own.data_dir();
     let path = backup_path(from, &dir)?;
     let backup = verify_backup::examine(&path)?;
+    // The restore repeats this check, but only after the node has stopped.
+    replaced_data::predecessors(&dir, &path)?;
     let bytes = durable::metadata(&path).map_or(0, |file| file.len());
     let files_that_choose_redb = host.node(&unit).map(FoundNode::files_that_choose_redb);
     let data = DataSummary::read(&dir).ok().flatten();

@@ -69,6 +69,7 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     plan.add(DataStep::set_aside(dir.clone()));
     plan.add(DataStep::Restore {
         from: facts.backup.clone(),
+        in_place_of: dir.clone(),
         dir,
         node_id: facts.settings.node.id,
         peer,
@@ -139,8 +140,8 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
         ));
     } else if facts.is_member() {
         warnings.push(
-            "This begins a new cluster, so restore on one member only. Stop the clients: the others take \
-             writes that will be lost, until each has run the aspenctl join command that is printed at the end."
+            "This begins a new cluster, so restore on one member only. The other members stop serving \
+             when this one starts, until each has run the aspenctl join command that is printed at the end."
                 .to_owned(),
         );
     }

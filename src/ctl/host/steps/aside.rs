@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use crate::ctl::error::CtlError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+pub(in crate::ctl::host) use crate::fs::names::SET_ASIDE;
 
-/// The beginning of the name of a directory with the files that a procedure has replaced.
-pub(in crate::ctl::host) const SET_ASIDE: &str = "set-aside";
-/// Its name until all files are in it.
+/// The name of such a directory until all files are in it.
 pub(super) const SETTING_ASIDE: &str = "set-aside.unfinished";
 
 pub(in crate::ctl::host) fn is_setting_aside(dir: &DataDir) -> bool {

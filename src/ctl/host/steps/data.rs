@@ -58,6 +58,7 @@ pub(in crate::ctl::host) enum DataStep {
     Restore {
         from: PathBuf,
         dir: DataDir,
+        in_place_of: DataDir,
         node_id: u64,
         peer: String,
     },
@@ -138,9 +139,10 @@ impl DataStep {
             Self::Restore {
                 from,
                 dir,
+                in_place_of,
                 node_id,
                 peer,
-            } => restore::restore_into(dir, from, *node_id, peer).map(drop),
+            } => restore::restore_into(dir, in_place_of, from, *node_id, peer).map(drop),
             Self::Rebuild(rebuild) => Ok(rebuild.run(&Control::new(&Steps::new()))?),
         }
     }
@@ -207,6 +209,8 @@ fn set_aside(dir: &DataDir, name: &str) -> Result<(), CtlError> {
         return Ok(());
     }
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    let unused = crate::storage::require_unused(&dir.sqlite());
+    unused.map_err(|error| CtlError::Precondition(error.to_string()))?;
     let work = dir.path().join(SETTING_ASIDE);
     for file in files_in(dir.path(), is_replaced)? {
         durable::create_dir(&work)?;

@@ -1,5 +1,6 @@
 //! Gives a packaged service its files again, before each start. Root may have copied a backup into the
 //! data directory, and a tmpfiles.d line of the legacy node may have taken that directory at the boot.
+//! It also closes root's files with the node's secrets to other users, which the node itself cannot do.
 //!
 //! This runs as root, and the node's user can write the configuration that names the directory. So a
 //! directory counts only if that user owns it already, or if the unit, which only root can write, names it
@@ -12,17 +13,18 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User, setfsuid};
 
 use super::set_up::other_use_of;
-use crate::config::DEFAULT_FILE;
 use crate::config::launch::Launch;
+use crate::config::{CREDENTIAL_STORES, DEFAULT_FILE, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::service::{PackagedService, drop_ins};
 use crate::ctl::host::steps::data::is_of_node;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::DataDir;
-use crate::fs::{durable, lock};
+use crate::fs::{durable, lock, privacy};
 
 const HERE: &str = ".";
+const MAX_VARIABLES_BYTES: u64 = 1 << 20;
 
 /// What cannot be read is skipped: the node's own start explains that better.
 pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
@@ -48,7 +50,11 @@ pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
     {
         take_files(owner, |name| name == "node.log")?;
     }
-    let Some(dir) = data_dir(&launch, user.uid).and_then(|dir| EnteredDir::enter(&dir)) else {
+    let Some(loaded) = load_as(user.uid, &launch) else {
+        return Ok(());
+    };
+    close_secrets(&unit, &loaded, owner);
+    let Some(dir) = EnteredDir::enter(&loaded.settings.node.data_dir) else {
         return Ok(());
     };
     if dir.owner.uid != owner.uid {
@@ -85,11 +91,47 @@ fn words_of(unit: &UnitFacts, names: &[&str]) -> Vec<String> {
 }
 
 /// The configuration can name further files, so it is read as the node's user.
-fn data_dir(launch: &Launch, user: Uid) -> Option<PathBuf> {
+fn load_as(user: Uid, launch: &Launch) -> Option<LoadedConfig> {
     let root = setfsuid(user);
     let loaded = launch.load(None);
     setfsuid(root);
-    Some(loaded.ok()?.0.settings.node.data_dir)
+    Some(loaded.ok()?.0)
+}
+
+/// The configuration can name any file, so of those only plain files in the node's own directory count. The
+/// node warns of the others.
+fn close_secrets(unit: &UnitFacts, loaded: &LoadedConfig, owner: FileOwner) {
+    for word in words_of(unit, &["EnvironmentFile"]) {
+        let file = Path::new(word.trim_start_matches('-'));
+        let text =
+            durable::read_regular_following_links(file, MAX_VARIABLES_BYTES).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let sets = |name| text.lines().any(|line| line.trim_start().starts_with(name));
+        if loaded.secret_variables().any(sets) {
+            privacy::close_to_others(file);
+        }
+    }
+    let prefix = unit.name.trim_end_matches("service");
+    for store in CREDENTIAL_STORES.map(Path::new) {
+        for name in durable::list(store).unwrap_or_default() {
+            if name.to_string_lossy().starts_with(prefix) {
+                privacy::close_to_others(&store.join(name));
+            }
+        }
+    }
+    let own_dir = durable::parent(Path::new(DEFAULT_FILE));
+    let settings = &loaded.settings;
+    let keys = settings
+        .http
+        .tls_key
+        .iter()
+        .chain(&settings.cluster.tls_key);
+    for file in loaded.files_with_secrets.iter().chain(keys) {
+        if durable::parent(file) == own_dir {
+            // The node's own start reports a file that stays open.
+            let _ = privacy::leave_to_group(file, owner.gid);
+        }
+    }
 }
 
 /// The working directory of this process.

@@ -20,7 +20,9 @@ pub(super) fn list(
 ) -> Vec<StartStep> {
     let unknown = FileContents::default();
     let contents = contents.unwrap_or(&unknown);
-    let is_live = request.mode == MigrationMode::Live && files.decision == Decision::Migrate;
+    let is_live = request.mode == MigrationMode::Live
+        && files.decision == Decision::Migrate
+        && !skips_ahead(contents);
     let log = log_to_take_over(files, contents, is_live);
     let opened = own_redb_files(files, log.is_some());
 
@@ -44,6 +46,13 @@ pub(super) fn list(
         steps.extend(source(files, contents, Kind::Sqlite).while_serving());
     }
     steps
+}
+
+/// Whether the start after `new-cluster` has yet to skip ahead in the log. The copy of a live migration
+/// needs a log without a gap.
+fn skips_ahead(contents: &FileContents) -> bool {
+    let purged = contents.log.as_ref().and_then(|log| log.with_state.purged);
+    contents.identity().and_then(|it| it.since) > purged.map(|purged| purged.index)
 }
 
 /// The steps of a live migration that has failed. It may have published its copy.

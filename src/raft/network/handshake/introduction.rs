@@ -1,4 +1,4 @@
-//! What a node tells about itself in a handshake, for operators only.
+//! What a node tells about itself in a handshake, mostly for operators.
 //!
 //! An [`Introduction`] travels as further fields of a hello and of [`Verdict::Accepted`].
 //! Release 0.2.0 ignores them, and sends none.
@@ -17,6 +17,9 @@ pub(crate) struct Introduction {
     http: Option<String>,
     /// Why the node is fenced.
     pub(crate) barred: Option<String>,
+    /// Whether the node can read [`Verdict::Replaced`], as all since release 1.1.0 can.
+    #[serde(default)]
+    pub(crate) knows_replaced: bool,
 }
 
 /// A message with an introduction among its fields.
@@ -42,6 +45,7 @@ impl<T> Introduced<T> {
                 .cluster
                 .fenced()
                 .map(|reason| super::sanitize(&reason)),
+            knows_replaced: true,
         };
         Self {
             message,
