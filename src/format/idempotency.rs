@@ -13,12 +13,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digester;
-use super::entry::{Outcome, UnmetCondition};
+use super::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, UnmetCondition};
+use super::limits::{MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES};
 use super::raft_metadata::{self, RecordError};
 
 /// Maximum number of records. At 10,000 idempotent writes a second, the records cover the last
 /// 26 seconds. That is more than twice as long as a node tries to confirm a write, so a client's
-/// retry still finds its record. With usual keys, the records take about 40 MB in a file and 60 MB
+/// retry usually finds its record. With usual keys, the records take about 40 MB in a file and 60 MB
 /// in memory.
 #[cfg(not(test))]
 pub const MAX_RECORDS: u64 = 1 << 18;
@@ -36,6 +37,69 @@ pub const MAX_BYTES: u64 = 40 << 10;
 
 /// Bytes that are counted for a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 64;
+
+/// The largest record is that of an unmet condition.
+const MAX_RECORD_BYTES: u64 =
+    (RECORD_OVERHEAD_BYTES + MAX_IDEMPOTENCY_KEY_BYTES + MAX_KEY_BYTES + MAX_CONFLICT_VALUE_BYTES)
+        as u64;
+
+/// [`MAX_RECORDS`], unless a test gives all nodes a lower `ASPEN_TEST_MAX_RECORDS`.
+fn max_records() -> u64 {
+    #[cfg(debug_assertions)]
+    {
+        static LOWERED: std::sync::LazyLock<Option<u64>> =
+            std::sync::LazyLock::new(|| std::env::var("ASPEN_TEST_MAX_RECORDS").ok()?.parse().ok());
+        if let Some(lowered) = *LOWERED {
+            return lowered;
+        }
+    }
+    MAX_RECORDS
+}
+
+/// How many records fit even if all have the largest size: nearly 8,000.
+fn fewest_records() -> u64 {
+    max_records().min(MAX_BYTES / MAX_RECORD_BYTES)
+}
+
+/// Whether a record certainly still exists after so many further entries.
+pub(crate) fn outlasts(entries: u64) -> bool {
+    entries < fewest_records()
+}
+
+/// An allowance for the writes that enter the log between the check of a write and its own entry.
+/// It is about twice as many as a node accepts at a time.
+pub(crate) fn concurrent_writes() -> u64 {
+    fewest_records() / 4
+}
+
+/// What a state machine remembers of one idempotency key, and of the writes after one index.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Recollection {
+    /// The last applied entry.
+    pub(crate) applied: u64,
+    /// The key's record, and the index of its entry.
+    pub(crate) own: Option<(u64, IdempotencyRecord)>,
+    /// The oldest record after the index.
+    pub(crate) first_after: Option<IdempotencyRecord>,
+    pub(crate) newest: Option<IdempotencyRecord>,
+}
+
+impl Recollection {
+    /// Whether all records after the index certainly exist after so many further entries, at least
+    /// one. If some are gone already, `first_after` is the oldest of a full table, and goes next.
+    pub(crate) fn outlasts(&self, entries: u64) -> bool {
+        let (Some(first), Some(newest)) = (&self.first_after, &self.newest) else {
+            return outlasts(entries);
+        };
+        let bytes = entries.saturating_mul(MAX_RECORD_BYTES);
+        let last = IdempotencyRecord {
+            total_count: newest.total_count.saturating_add(entries),
+            total_bytes: newest.total_bytes.saturating_add(bytes),
+            ..newest.clone()
+        };
+        !last.evicts(first)
+    }
+}
 
 /// The record of one idempotent write, without its key and the index of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +163,19 @@ impl IdempotencyRecord {
     /// Whether `oldest` must be removed once this is the newest record.
     #[must_use]
     pub fn evicts(&self, oldest: &Self) -> bool {
-        self.total_count.saturating_sub(oldest.total_count) >= MAX_RECORDS
+        self.total_count.saturating_sub(oldest.total_count) >= max_records()
             || self.total_bytes.saturating_sub(oldest.total_bytes) > MAX_BYTES
+    }
+
+    /// The outcome of a later request with this record's key. `index` is that of the record's entry.
+    pub(crate) fn replay(self, index: u64, fingerprint: u128) -> Outcome {
+        match self.result {
+            _ if self.fingerprint != fingerprint => Outcome::KeyReused,
+            RecordedOutcome::Applied { deleted } => Outcome::ReplayedDone { index, deleted },
+            RecordedOutcome::Conflict { current } => Outcome::ReplayedConflict { index, current },
+            RecordedOutcome::LargeConflict => Outcome::ReplayedLargeConflict { index },
+            RecordedOutcome::Unmet(condition) => Outcome::ReplayedUnmet { index, condition },
+        }
     }
 
     /// Encodes the record.
@@ -149,7 +224,6 @@ pub fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::format::entry::MAX_CONFLICT_VALUE_BYTES;
 
     fn record(result: RecordedOutcome) -> IdempotencyRecord {
         IdempotencyRecord {

@@ -6,6 +6,7 @@ pub(crate) mod buffer;
 pub mod exit;
 pub(crate) mod own_unit;
 pub mod panics;
+pub(crate) mod pauses;
 pub(crate) mod process_tree;
 pub(crate) mod seccomp;
 pub mod system_resources;

@@ -32,6 +32,18 @@ pub enum RequestError {
     /// The write was not confirmed in time: it may or may not happen.
     #[error("the write was not confirmed in time; it may still happen")]
     Unconfirmed,
+    /// The client may have given up while the write waited: nothing was done.
+    #[error(
+        "the node stood still, or the connection was closed, while the write waited; nothing was \
+         done, send it again"
+    )]
+    Stale,
+    /// This copy of the write did nothing, but the cluster may have forgotten an earlier one.
+    #[error(
+        "the cluster no longer remembers whether an earlier attempt of this write was applied, so \
+         it did not apply this one; read the keys before you write again"
+    )]
+    Forgotten,
     /// Another request had the same idempotency key: nothing was done.
     #[error(
         "another request was sent with this Idempotency-Key; give every request a key of its own"

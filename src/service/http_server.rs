@@ -3,15 +3,15 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::OwnedFd;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::Lifecycle;
 use super::error::NodeError;
-use super::http_socket::HttpSocket;
+use super::http_socket::{HttpSocket, SocketToPass};
 use crate::http;
+use crate::os::pauses;
 
 /// A handle to the running server.
 pub(super) struct HttpServer {
@@ -21,7 +21,7 @@ pub(super) struct HttpServer {
     /// Dropping this makes the server finish its requests, and accept no more.
     pub(super) drain: oneshot::Sender<()>,
     /// A second descriptor of the listening socket, which can be passed to the next process.
-    pub(super) socket: OwnedFd,
+    pub(super) socket: Option<SocketToPass>,
 }
 
 impl Lifecycle {
@@ -35,8 +35,11 @@ impl Lifecycle {
             .await
             .map_err(listen_error)?;
         let address = socket.listener.local_addr().map_err(listen_error)?;
-        let duplicate = socket.duplicate().map_err(listen_error)?;
+        let duplicate = socket
+            .for_next_process(&self.notify)
+            .map_err(listen_error)?;
 
+        tokio::spawn(pauses::watch());
         let (drain, draining) = oneshot::channel();
         let app = self.app_state.clone();
         let access = self.configuration.access.clone();

@@ -17,6 +17,7 @@ use super::{
 use crate::format::checksum::{Coverage, RowSum};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::LogId;
 use crate::os::throttle;
 use crate::statefile::reader::Metadata;
@@ -75,6 +76,10 @@ impl<E: StorageBackend> StateMachine for E {
 
     fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
         StorageBackend::read_keys(self, range)
+    }
+
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        StorageBackend::recall(self, key, after)
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

@@ -3,7 +3,7 @@
 use super::Applied;
 use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCondition};
 use crate::format::expiry::Expiry;
-use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
+use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
 
 /// What applying an entry did. Unless its outcome is [`Outcome::Done`], no key has changed.
@@ -70,10 +70,7 @@ pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Effe
 /// changes: the same request gets the recorded outcome, and a different one gets `KeyReused`.
 fn apply_once<R: Rows>(rows: &mut R, index: u64, request: &Idempotent) -> Result<Effect, R::Error> {
     if let Some((first_index, record)) = rows.find_record(&request.key)? {
-        return match record.fingerprint == request.fingerprint {
-            true => Ok(replayed(first_index, record.result).into()),
-            false => Ok(Outcome::KeyReused.into()),
-        };
+        return Ok(record.replay(first_index, request.fingerprint).into());
     }
     // The wrapped change cannot be idempotent itself, so the closure is never called.
     let effect = apply_change(rows, index, &request.change, |_, never| match *never {})?;
@@ -88,16 +85,6 @@ fn apply_once<R: Rows>(rows: &mut R, index: u64, request: &Idempotent) -> Result
     }
     rows.insert_record(index, key, record)?;
     Ok(effect)
-}
-
-/// The outcome of a repeated request: the recorded outcome of the first one, the entry at `index`.
-fn replayed(index: u64, result: RecordedOutcome) -> Outcome {
-    match result {
-        RecordedOutcome::Applied { deleted } => Outcome::ReplayedDone { index, deleted },
-        RecordedOutcome::Conflict { current } => Outcome::ReplayedConflict { index, current },
-        RecordedOutcome::LargeConflict => Outcome::ReplayedLargeConflict { index },
-        RecordedOutcome::Unmet(condition) => Outcome::ReplayedUnmet { index, condition },
-    }
 }
 
 /// Applies a change. An idempotent change is passed to `on_idempotent`.

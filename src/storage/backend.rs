@@ -14,6 +14,7 @@ use super::running_checksum::Correction;
 use super::{Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::LogId;
 use crate::statefile::reader::Metadata;
 
@@ -25,6 +26,7 @@ pub(super) trait StorageBackend: Send + Sync {
         self.read(Query::Page(range))
     }
     fn expiries(&self) -> Result<Expiries, StorageError>;
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError>;
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
     /// Runs `work` on the data as it is now. The file is not replaced meanwhile.
     fn with_view<T>(

@@ -25,7 +25,7 @@ use super::pagination::{self, Collector};
 use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
 use crate::format::entry::Entry;
 use crate::format::expiry::{Expiries, Expiry};
-use crate::format::idempotency::IdempotencyRecord;
+use crate::format::idempotency::{IdempotencyRecord, Recollection};
 use crate::format::raft_metadata::{self};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
@@ -269,6 +269,20 @@ impl StorageBackend for Memory {
             scan,
             expiry,
         )
+    }
+
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        let MemoryState { data, applied } = &*self.state.read();
+        let records = &data.idempotency;
+        let own = data.index_by_key.get(key);
+        let own = own.and_then(|index| records.get_key_value(index));
+        let mut later = records.range((Bound::Excluded(after), Bound::Unbounded));
+        Ok(Recollection {
+            applied: applied.last_applied.map_or(0, |last| last.index),
+            own: own.map(index_and_record),
+            first_after: later.next().map(|row| index_and_record(row).1),
+            newest: records.last_key_value().map(|row| index_and_record(row).1),
+        })
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

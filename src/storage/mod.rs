@@ -56,10 +56,12 @@ pub use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
 pub(crate) use self::snapshot_file::write as write_snapshot;
 pub(crate) use self::sqlite::failed_pages::without_row_check;
+pub(crate) use self::sqlite::lock_holders::require_unused;
 pub use self::view::{Query, QueryResult};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::{LogId, StoredMembership};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names};
@@ -207,6 +209,12 @@ pub trait StateMachine: Send + Sync {
     fn expiries(&self) -> Result<Expiries, StorageError> {
         Ok(Expiries::new())
     }
+
+    /// The record of the idempotency key `key`, and the records after the index `after`, in one view.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError>;
 
     /// How far the state machine has applied the log. Does not access the disk.
     fn applied(&self) -> Applied;
@@ -361,11 +369,12 @@ pub trait StateMachine: Send + Sync {
 
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
     /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
-    /// be purged during the call. Returns false for a backend without a file.
+    /// be purged during the call. Returns false for a backend without a file. Afterwards, `to` may
+    /// name the former file.
     ///
     /// # Errors
-    /// When the disk fails or has no room for the copy, or another program uses the file. The
-    /// content stays the same in any case. The caller must remove the file at `to`, if it is left.
+    /// When the disk fails or has no room for the copy, or another program has the file open. The
+    /// content stays the same in any case, and the caller must remove the file at `to`.
     fn compact(&self, _to: &Path, _log: ReadLog<'_>) -> Result<bool, StorageError> {
         Ok(false)
     }

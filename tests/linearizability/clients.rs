@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -86,6 +86,8 @@ pub(crate) struct Clients {
     pub(crate) addresses: Addresses,
     pub(crate) stop: AtomicBool,
     requests: AtomicU32,
+    /// The index of a recent write.
+    index: AtomicU64,
     /// The last value that any client saw under a key. Most compares expect it.
     seen: RwLock<BTreeMap<u32, Option<Value>>>,
 }
@@ -114,6 +116,7 @@ impl Clients {
             addresses,
             stop: AtomicBool::new(false),
             requests: AtomicU32::new(0),
+            index: AtomicU64::new(0),
             seen: RwLock::default(),
         }
     }
@@ -246,6 +249,7 @@ impl Session<'_> {
             }
         };
         if let Some(index) = index {
+            self.shared.index.store(index, Ordering::Relaxed);
             self.shared.history.record_index(invoked, completed, index);
             if let Some(watched) = &self.shared.watched {
                 watched.wrote(
@@ -323,8 +327,9 @@ impl Session<'_> {
     /// It must not be applied twice.
     fn retry(&mut self, action: Action, method: &str, target: &str, body: Option<&Json>) -> Reply {
         let header = format!(
-            "Idempotency-Key: \"{}\"\r\n",
-            self.shared.history.next_value()
+            "Idempotency-Key: \"{}\"\r\nIdempotency-After: {}\r\n",
+            self.shared.history.next_value(),
+            self.shared.index.load(Ordering::Relaxed)
         );
         let mut last = Reply::Unknown;
         let mut maybe_done = false;
@@ -402,7 +407,7 @@ fn interpret(action: Action, response: &Response) -> Reply {
         }
         (_, 200) => Reply::Known(Outcome::Done, index()),
         // These promise that nothing was done, which the history will show.
-        (_, 429 | 503 | 507) => Reply::Refused(response.error_code()),
+        (_, 410 | 429 | 503 | 507) => Reply::Refused(response.error_code()),
         (_, 422) if response.error_code() == "upgrade_needed" => {
             Reply::Refused(response.error_code())
         }

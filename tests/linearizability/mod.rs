@@ -41,8 +41,8 @@ use crate::linearizability::faults::releases::{
 };
 use crate::linearizability::faults::{
     AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
-    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, MIGRATE_LIVE, PAUSE, RESTART, SLOW,
-    SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
+    ISOLATE, KILL, KILL_MANY, LONG_PAUSE, LOST_DISK, MEMBERS, MIGRATE, MIGRATE_LIVE, PAUSE,
+    RESTART, SLOW, SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::linearizability::namespaces::in_a_network_of_its_own;
 use crate::linearizability::run::{run, run_with};
@@ -56,6 +56,17 @@ const DISK: u64 = 192 << 20;
 fn three_nodes_that_are_killed_stopped_and_paused_stay_linearizable() {
     let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
     run(testbed, &[KILL, KILL_MANY, RESTART, PAUSE]);
+}
+
+#[test]
+fn nodes_that_are_paused_for_long_while_records_are_evicted_stay_linearizable() {
+    let mut testbed = Testbed::new(&["sqlite", "redb", "sqlite"]);
+    // A release build, as in a soak, has no such setting.
+    let limit = ("ASPEN_TEST_MAX_RECORDS".to_owned(), "32".to_owned());
+    for id in testbed.ids() {
+        *testbed.environment(id) = Vec::from_iter(cfg!(debug_assertions).then(|| limit.clone()));
+    }
+    run(testbed.up(), &[LONG_PAUSE, ISOLATE, LONG_PAUSE, KILL]);
 }
 
 #[test]

@@ -93,7 +93,8 @@ class Connection:
                 timeout=timeout,
             ) as response:
                 index = response.headers.get("Aspen-Index")
-                return RawResponse(response.status, index, await response.read())
+                run = response.headers.get("Aspen-Run")
+                return RawResponse(response.status, index, run, await response.read())
         except Failed as failed:
             failure = failed.args[0]
         except FAILURES as cause:

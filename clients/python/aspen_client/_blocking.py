@@ -193,7 +193,8 @@ def _exchange(
         if response.length:
             raise IncompleteRead(bytes(body), response.length)
         index = response.getheader("Aspen-Index")
-        return RawResponse(response.status, index, bytes(body))
+        node_run = response.getheader("Aspen-Run")
+        return RawResponse(response.status, index, node_run, bytes(body))
 
 
 def _take(idle: Idle) -> HTTPConnection | None:

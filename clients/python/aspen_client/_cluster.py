@@ -2,7 +2,8 @@
 
 A round tries each node once, beginning with the one that responded last. Rounds are
 repeated until the deadline, unless the nodes refuse the request for good. All attempts
-of a write have the same Idempotency-Key, so the write is applied at most once.
+of a write have the same Idempotency-Key, so the write is applied at most once. Their
+Idempotency-After lets the cluster refuse the write if that key may be forgotten.
 
 The rules of this library are coroutines that wait only through a `Cluster`. So they are
 the same for `Client`, whose cluster blocks, and for `AsyncClient`, whose cluster awaits.
@@ -19,6 +20,7 @@ from typing import Any
 from ._clock import Deadline
 from ._endpoint import Endpoint, RawResponse, Request
 from ._errors import AspenError, Conflict, Denied, HistoryGone, Refused, Unavailable
+from ._observed import FRESH
 from ._settings import Settings
 
 # Seconds for which a node may be silent before the next one is tried. This doubles
@@ -32,6 +34,10 @@ PAUSE = 0.25
 SLOW_LINK_BYTES_PER_SECOND = 250_000
 # Seconds for which a cancelled or interrupted call waits for its cleanup.
 CLEANUP_WAIT = 1
+# An index from before every attempt of a write that may have been carried out.
+AFTER = "Idempotency-After"
+# Its response has the node's index, and needs neither a token nor a leader.
+LIVEZ = Request("GET", "/livez", {}, b"")
 
 Work = Callable[[], Coroutine[Any, Any, object]]
 OnFailure = Callable[[AspenError], None]
@@ -76,6 +82,7 @@ class Cluster(ABC):
         self.timeout = settings.timeout
         self._token = settings.token
         self._nodes = settings.nodes
+        self.observed = settings.nodes.observed
 
     @abstractmethod
     async def exchange(
@@ -164,14 +171,20 @@ class Cluster(ABC):
         seconds = min(self.timeout, deadline.left())
         attempt_timeout = min(attempt_timeout, seconds / max(len(self.endpoints), 2))
         wait += len(request.body) / SLOW_LINK_BYTES_PER_SECOND
-        is_in_doubt = False
+        # A write that has an index was sent by an earlier call.
+        is_in_doubt = AFTER in request.headers
         failures: dict[Endpoint, AspenError] = {}
         while True:
             for endpoint in self.by_preference():
                 number = self.endpoints.index(endpoint)
                 untried = max(len(self.endpoints) - len(failures), 1)
                 seconds = min(attempt_timeout, deadline.left() / untried)
+                quick = Deadline(FRESH)
                 try:
+                    if request.method != "GET" and not (
+                        is_in_doubt and AFTER in request.headers
+                    ):
+                        await self._set_after(request, endpoint, deadline, seconds)
                     response = await self.send_to(
                         endpoint, request, deadline, seconds, wait
                     )
@@ -179,7 +192,16 @@ class Cluster(ABC):
                     raise  # The cluster has decided, for the earlier attempts too.
                 except AspenError as error:
                     is_in_doubt |= error.may_have_happened and request.method != "GET"
-                    if _is_same_on_every_node(error):
+                    if _is_forgotten(error):
+                        # Without doubt, the next attempt gets a newer index. During a
+                        # slow attempt, a proxy may have tried another node first.
+                        self.observed.note_index(None)
+                        is_in_doubt |= quick.has_passed()
+                    if _has_lost_watch(request, error):
+                        self.observed.interruptions += 1
+                    if _is_same_on_every_node(error) or (
+                        _is_forgotten(error) and is_in_doubt
+                    ):
                         error.may_have_happened = is_in_doubt
                         raise
                     if deadline.has_passed():
@@ -204,6 +226,25 @@ class Cluster(ABC):
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
 
+    async def _set_after(
+        self, request: Request, endpoint: Endpoint, deadline: Deadline, seconds: float
+    ) -> None:
+        """Asks the endpoint, unless the client has seen an index just now.
+
+        That request is part of the attempt, so its failure counts as the write's.
+        """
+        index = self.observed.fresh_index()
+        if index is None:
+            raw = await self.exchange(endpoint, LIVEZ, deadline, seconds, 0)
+            # A node that is starting does not tell.
+            if raw.index is not None and raw.index.isdecimal():
+                index = int(raw.index)
+                self.observed.note_index(index)
+        if index is None:
+            request.headers.pop(AFTER, None)
+        else:
+            request.headers[AFTER] = str(index)
+
     async def send_to(
         self,
         endpoint: Endpoint,
@@ -223,7 +264,11 @@ class Cluster(ABC):
                 raw = await self.exchange(
                     endpoint, signed, deadline, attempt_timeout, wait
                 )
-                return _decode(endpoint.url, request, raw)
+                self.observed.note_run(raw.run)
+                response = _decode(endpoint.url, request, raw)
+                if index := response.body.get("index", response.index):
+                    self.observed.note_index(index)
+                return response
             except Denied:
                 if self._token is None:
                     raise
@@ -268,7 +313,7 @@ def _decode(url: str, request: Request, raw: RawResponse) -> Response:
         error = HistoryGone(f"{url}: {message}")
     elif raw.status in (401, 403):
         error = Denied(f"{url}: {message}")
-    elif raw.status in (408, 429, 502, 503, 504):
+    elif raw.status in (408, 429, 502, 503, 504) or code == "unconfirmed":
         error = Unavailable(f"{url}: {message}")
     else:
         error = Refused(f"{url}: {message}")
@@ -292,6 +337,16 @@ def _is_from_aspen(request: Request, raw: RawResponse, body: object) -> bool:
 
 def _has_timed_out(error: AspenError) -> bool:
     return isinstance(error.__cause__, TimeoutError)
+
+
+def _has_lost_watch(request: Request, error: AspenError) -> bool:
+    is_lost = error.status in (None, 502, 503, 504)
+    return is_lost and request.target.startswith("/api/watch")
+
+
+def _is_forgotten(error: AspenError) -> bool:
+    """The cluster may have forgotten the earlier attempts, and did not apply this one."""
+    return error.status == 410 and error.code == "unconfirmed"
 
 
 def _is_same_on_every_node(error: AspenError) -> bool:

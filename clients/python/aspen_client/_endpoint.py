@@ -1,11 +1,12 @@
 """One node, and what an HTTP exchange with it takes and returns."""
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import SplitResult
 
 from ._errors import AspenError, Refused, Unavailable
 from ._names import Name
+from ._observed import Observed
 
 # How OpenSSL reports a server without TLS.
 NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
@@ -23,6 +24,7 @@ class Request:
 class RawResponse:
     status: int
     index: str | None
+    run: str | None
     body: bytes
 
 
@@ -51,7 +53,8 @@ class Endpoint:
 
 @dataclass
 class Nodes:
-    """A client's endpoints, and the number of the one to try first."""
+    """A client's endpoints, the number of the first to try, and what they have said."""
 
     endpoints: list[Endpoint]
     preferred: int = 0
+    observed: Observed = field(default_factory=Observed)

@@ -21,6 +21,8 @@ class Snapshot(Mapping[str, str]):
     """
 
     index: int
+    # The client's count of interruptions when the keys were listed.
+    _interruptions = 0
 
     def __init__(self, values: dict[str, str], index: int) -> None:
         self._values = values
@@ -126,6 +128,8 @@ async def _read_and_catch_up(
     after = None
     while True:
         response = await page(cluster, prefix, after, on_failure, may_queue=may_queue)
+        if after is None:
+            interruptions = cluster.observed.interruptions
         values.update(pairs(response))
         indexes.append(response.index)
         if (after := response.body["next"]) is None:
@@ -137,4 +141,6 @@ async def _read_and_catch_up(
             write._apply_to(values)
         if cursor.after == reached:
             await cluster.sleep(CATCH_UP_PAUSE)
-    return Snapshot(values, reached)
+    keys = Snapshot(values, reached)
+    keys._interruptions = interruptions
+    return keys

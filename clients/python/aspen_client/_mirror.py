@@ -118,6 +118,7 @@ class Follower:
 
     async def _follow(self, is_behind: bool) -> None:
         cursor = None if is_behind else self._cursor_at(self.current)
+        interruptions = self.current._interruptions
         while not self._closed.is_set():
             try:
                 if cursor is None:
@@ -125,11 +126,16 @@ class Follower:
                         self._cluster, self._prefix, self._report, may_queue=False
                     )
                     cursor = self._cursor_at(latest)
+                    interruptions = latest._interruptions
                     if is_behind:
                         latest = self._unless_same(latest)
                     is_behind = False
                 else:
                     latest = await self._with_next_writes(cursor)
+                    if interruptions != self._cluster.observed.interruptions:
+                        # The node may have come back with older data.
+                        cursor, is_behind = None, True
+                        continue
                 self._publish(latest)
             except AspenError as error:
                 if cursor and isinstance(error, HistoryGone):
@@ -220,7 +226,8 @@ class BaseMirror:
 class Mirror(BaseMirror, AbstractContextManager["Mirror"]):
     """A local copy of the keys with a prefix. It never shows half of a batch.
 
-    In an outage, the mirror keeps its last keys, logs a warning and keeps trying.
+    In an outage, the mirror keeps its last keys, logs a warning and keeps trying. After
+    a lost connection or a node's restart, it reads all keys again.
     Iterating yields the current keys, and then the latest ones after each change.
 
     After a fork, the first use in the child waits up to 5 seconds for the present keys.

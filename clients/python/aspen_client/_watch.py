@@ -1,8 +1,13 @@
-"""Follows the changes of keys by long polls."""
+"""Follows the changes of keys by long polls.
+
+A node whose disk is put back uses its indexes again, for other writes. So after an
+interruption, a cursor asks once more for its last write, and for what has followed it.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 from urllib.parse import urlencode
@@ -36,6 +41,10 @@ class Write:
                 values[key] = value
 
 
+def _digest(writes: list[Write]) -> int:
+    return hash(tuple((write.index, *write.changes.items()) for write in writes))
+
+
 class Cursor:
     """A position in the history. It advances only with a complete response."""
 
@@ -43,6 +52,11 @@ class Cursor:
         self._cluster = cluster
         self._keys = keys
         self._pending: deque[Write] = deque()
+        # An index, and the digest of the writes that were fetched after it: at most one.
+        self._recheck = after, _digest([])
+        self._interruptions = cluster.observed.interruptions
+        # Set once the cluster's data was found to be replaced. New writes can hide that.
+        self._replaced: str | None = None
         self.after = after
 
     @classmethod
@@ -79,7 +93,34 @@ class Cursor:
         deadline: Deadline | None = None,
         on_failure: OnFailure | None = None,
     ) -> list[Write]:
-        after = self.after
+        if self._replaced:
+            raise HistoryGone(self._replaced)
+        after, (earlier, digest) = self.after, self._recheck
+        index, writes = await self._ask(after, wait, deadline, on_failure)
+        interruptions = self._cluster.observed.interruptions
+        if interruptions != self._interruptions and earlier < after:
+            # A node that lacks the history, or is behind, proves nothing.
+            with suppress(HistoryGone):
+                reached, again = await self._ask(earlier, 0, deadline, on_failure)
+                again = [write for write in again if write.index <= after]
+                if reached > earlier and _digest(again) != digest:
+                    self._replaced = "the node has gone back to older data"
+        if self._replaced:
+            raise HistoryGone(self._replaced)
+        if self.after != after:  # Another task has fetched these writes meanwhile.
+            return []
+        self.after, self._interruptions = index, interruptions
+        if writes:
+            self._recheck = writes[-1].index - 1, _digest(writes[-1:])
+        return writes
+
+    async def _ask(
+        self,
+        after: int,
+        wait: int,
+        deadline: Deadline | None,
+        on_failure: OnFailure | None,
+    ) -> tuple[int, list[Write]]:
         query = urlencode({**self._keys, "after": after, "wait": wait})
         request = encode("GET", "/api/watch?" + query)
         try:
@@ -88,17 +129,14 @@ class Cursor:
             )
         except Refused as error:
             if error.code == "bad_request":  # The cluster has no such index.
+                self._replaced = error.args[0]
                 raise HistoryGone(*error.args) from error
             raise
-        if self.after != after:  # Another task has fetched these writes meanwhile.
-            return []
         body = response.body
-        writes = [
+        return body["index"], [
             Write(index, {change["key"]: change["value"] for change in changes})
             for index, changes in groupby(body["changes"], lambda row: row["index"])
         ]
-        self.after = body["index"]
-        return writes
 
 
 class Watch:

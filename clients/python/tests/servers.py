@@ -46,7 +46,8 @@ def _reserve(add_cleanup):
 class Node:
     """Runs $NODE_PROGRAM, or the debug build, until all tests have ended."""
 
-    def __init__(self, token):
+    def __init__(self, token, records):
+        self.env = {"ASPEN_TEST_MAX_RECORDS": str(records)} if records else {}
         cleanups = ExitStack()
         atexit.register(cleanups.close)
         # A `TemporaryDirectory` would be removed by a forked child too.
@@ -65,7 +66,7 @@ class Node:
     def start(self):
         program = Path(os.environ.get("NODE_PROGRAM", BUILT_NODE)).resolve()
         command = [program, "--config", "config.toml", "--data-dir", "data"]
-        self.process = subprocess.Popen(command, cwd=self.dir, env={})
+        self.process = subprocess.Popen(command, cwd=self.dir, env=self.env)
         self.own_client.count()
 
     def stop(self):
@@ -77,9 +78,12 @@ class Node:
 _shared_node = functools.cache(Node)
 
 
-def empty_node(test, token=None):
-    """A running node without keys. Its `client` is of the kind that `test` is for."""
-    node = _shared_node(token)
+def empty_node(test, token=None, records=None):
+    """A running node without keys. Its `client` is of the kind that `test` is for.
+
+    With `records`, the node remembers only so many idempotent writes.
+    """
+    node = _shared_node(token, records)
     if node.process.poll() is not None:
         node.start()
     for key in node.own_client.snapshot():
@@ -117,8 +121,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         with closing(http.client.HTTPConnection(self.server.node.address)) as node:
             node.request(self.command, self.path, self.body, self.headers)
             response = node.getresponse()
-            index = {"Aspen-Index": response.getheader("Aspen-Index", "0")}
-            return response.status, index, response.read()
+            names = "Aspen-Index", "Aspen-Run"
+            headers = {name: response.getheader(name, "0") for name in names}
+            return response.status, headers, response.read()
 
     def respond(self):
         self.server.connections.add(self.client_address)

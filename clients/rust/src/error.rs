@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use crate::internal::cause::{Cause, Doubt};
 
+const UNCONFIRMED: &str = "unconfirmed";
+
 /// Why a call failed. The client has already made the retries that are safe within its time limit.
 ///
 /// Its [`source`](std::error::Error::source) is the underlying error of I/O, TLS or JSON, if there is one.
@@ -80,10 +82,11 @@ impl Error {
     pub(crate) fn new(cause: Cause) -> Self {
         let kind = match &cause {
             Cause::NoAnswer(_) | Cause::TooSlow => ErrorKind::Unavailable,
-            Cause::Refused { status, .. } => match status {
+            Cause::Refused { status, code, .. } => match status {
                 400 | 413 | 414 | 431 => ErrorKind::InvalidInput,
                 401 | 403 => ErrorKind::Denied,
                 409 => ErrorKind::Conflict,
+                410 if code == UNCONFIRMED => ErrorKind::Unavailable,
                 410 => ErrorKind::HistoryGone,
                 408 | 429 | 502..=504 => ErrorKind::Unavailable,
                 _ => ErrorKind::Other,
@@ -132,6 +135,11 @@ impl Error {
             Cause::Refused { status, .. } => Some(status),
             _ => None,
         }
+    }
+
+    /// Whether the cluster may have forgotten the earlier attempts of a write, and so did not apply it.
+    pub(crate) fn is_forgotten(&self) -> bool {
+        self.status() == Some(410) && self.code() == Some(UNCONFIRMED)
     }
 
     pub(crate) fn is_no_response(&self) -> bool {

@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::internal::connection::Outage;
 use crate::internal::retry::PAUSE;
+use crate::watch::ONE_POLL;
 use crate::{Change, Client, Error, ErrorKind, Watch};
 
 /// The keys with a prefix at one moment, so never with half a batch. Cloning is cheap.
@@ -22,8 +23,9 @@ pub struct Snapshot {
 /// A local copy of the keys with a prefix. It advances only while you poll it or iterate over it.
 ///
 /// As an iterator, a mirror first yields the present keys, then blocks until they are written again, and
-/// never ends. Several writes may arrive as one snapshot. If the nodes no longer have the changes that
-/// it needs, as after a restore, the mirror reads all keys again. After an error, it continues where it was.
+/// never ends. Several writes may arrive as one snapshot. The mirror reads all keys again if the nodes no
+/// longer have the changes that it needs, as after a restore. It also does after a lost connection or a node's
+/// restart, because the node may have come back with older data. After an error, you can go on using it.
 ///
 /// An outage is reported as [`ErrorKind::Unavailable`] as soon as every endpoint has failed and an election's
 /// time (3 s) has passed, and again after each time limit of the client.
@@ -36,6 +38,8 @@ pub struct Mirror {
     current: Snapshot,
     /// Whether `poll` has yet to return `current`.
     is_new: bool,
+    /// The client's count of interruptions when the keys were read.
+    interruptions: u64,
 }
 
 impl Client {
@@ -85,8 +89,10 @@ impl Mirror {
     fn read(client: &Client, prefix: &str) -> Result<Self, Error> {
         let (mut values, mut after) = (BTreeMap::new(), None::<String>);
         let (mut oldest, mut newest) = (u64::MAX, 0);
+        let mut interruptions = None;
         loop {
             let page = client.page(prefix, after.as_deref())?;
+            interruptions.get_or_insert_with(|| client.timed().interruptions());
             let index = page.index.ok_or_else(|| {
                 let reason = "a listing has no Aspen-Index header; does a proxy remove it?";
                 Error::local(ErrorKind::Configuration, reason)
@@ -112,6 +118,7 @@ impl Mirror {
                 values: Arc::new(values),
             },
             is_new: true,
+            interruptions: interruptions.unwrap_or_default(),
         };
         mirror.catch_up(newest)?;
         Ok(mirror)
@@ -121,7 +128,8 @@ impl Mirror {
         let sender = self.client.timed().sender;
         while self.current.index < index {
             let before = self.current.index;
-            self.advance(Duration::ZERO, Outage::Outlast)?;
+            self.watch.fill(Duration::ZERO, Outage::Outlast)?;
+            self.apply_pending();
             // After a failover, the node may be behind the one that served the last page.
             if self.current.index <= before {
                 if sender.is_past_deadline() {
@@ -134,8 +142,27 @@ impl Mirror {
         Ok(())
     }
 
-    fn advance(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
-        self.watch.fill(wait, outage)?;
+    fn advance(&mut self, wait: Duration) -> Result<(), Error> {
+        match self.watch.fill(wait, Outage::Report) {
+            Err(error) if error.kind == ErrorKind::HistoryGone => {
+                *self = self.client.mirror(&self.prefix)?;
+            }
+            Err(error) => return Err(error),
+            Ok(()) if self.interruptions == self.client.timed().interruptions() => {
+                self.apply_pending();
+            }
+            Ok(()) => {
+                // These changes may belong to other data than the mirror's.
+                self.watch.pending.clear();
+                let mut again = self.client.mirror(&self.prefix)?;
+                again.is_new = again.current.values != self.current.values;
+                *self = again;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_pending(&mut self) {
         for event in self.watch.pending.drain(..) {
             let values = Arc::make_mut(&mut self.current.values);
             for Change { key, value } in event.changes {
@@ -147,7 +174,6 @@ impl Mirror {
             self.is_new = true;
         }
         self.current.index = self.watch.index();
-        Ok(())
     }
 
     /// The keys as of the last poll. No node is asked.
@@ -158,12 +184,11 @@ impl Mirror {
 
     /// The next snapshot, or `None` if no key is written within `wait`. It waits as [`Watch::poll`] does.
     pub fn poll(&mut self, wait: Duration) -> Result<Option<Snapshot>, Error> {
-        if !self.is_new {
-            match self.advance(wait, Outage::Report) {
-                Err(error) if error.kind == ErrorKind::HistoryGone => {
-                    *self = self.client.mirror(&self.prefix)?
-                }
-                advanced => advanced?,
+        let began = Instant::now();
+        while !self.is_new {
+            self.advance(wait.min(ONE_POLL))?;
+            if began.elapsed() >= wait {
+                break;
             }
         }
         Ok(std::mem::take(&mut self.is_new).then(|| self.current.clone()))

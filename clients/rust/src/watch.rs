@@ -2,8 +2,12 @@
 //!
 //! The position advances only with a complete response, and a node never splits a write over two
 //! responses. So a failure causes neither a gap nor a duplicate.
+//!
+//! A node whose disk is put back uses its indexes again, for other writes. So after an interruption,
+//! a watch asks once more for the last write that it has fetched, and for what has followed it.
 
 use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -52,6 +56,14 @@ pub struct Watch {
     fetched: u64,
     pub(crate) pending: VecDeque<Event>,
     has_failed: bool,
+    /// After this index, the watch has fetched at most one write.
+    recheck_after: u64,
+    /// The [`digest`] of that write.
+    last_write: Option<u64>,
+    /// The client's count of interruptions at the last response.
+    interruptions: u64,
+    /// Set once the cluster's data was found to be replaced. Later writes can hide that.
+    replaced: Option<Error>,
 }
 
 #[derive(Deserialize)]
@@ -60,11 +72,17 @@ struct Changes {
     changes: Vec<ChangedKey>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Hash)]
 struct ChangedKey {
     key: String,
     value: Option<String>,
     index: u64,
+}
+
+fn digest(changes: &[ChangedKey]) -> Option<u64> {
+    let mut hasher = DefaultHasher::new();
+    changes.hash(&mut hasher);
+    (!changes.is_empty()).then(|| hasher.finish())
 }
 
 impl Client {
@@ -88,6 +106,10 @@ impl Watch {
             fetched: 0,
             pending: VecDeque::new(),
             has_failed: false,
+            recheck_after: 0,
+            last_write: None,
+            interruptions: client.timed().interruptions(),
+            replaced: None,
         }
     }
 
@@ -100,6 +122,7 @@ impl Watch {
     /// Continues with the writes after `index`, such as that of a [`Snapshot`](crate::Snapshot).
     pub fn after(mut self, index: u64) -> Self {
         self.fetched = index;
+        (self.recheck_after, self.last_write, self.replaced) = (index, None, None);
         self.pending.clear();
         self
     }
@@ -143,26 +166,61 @@ impl Watch {
         Ok(())
     }
 
-    fn fetch(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
-        let target = format!(
-            "{}&after={}&wait={}",
-            self.target,
-            self.fetched,
-            wait.as_secs()
-        );
+    fn ask(&self, after: u64, wait: Duration, outage: Outage) -> Result<Changes, Error> {
+        let target = format!("{}&after={after}&wait={}", self.target, wait.as_secs());
         let retries = Retries {
             outage,
             ..Retries::default()
         };
         let connection = self.client.timed_with_extra(wait);
-        let Changes { index, changes } = match connection.ask(HttpRequest::get(&target), retries) {
-            // The filter was accepted before, so the cluster has no such index: its data was replaced.
-            Err(error) if error.code() == Some("bad_request") => {
-                return Err(error.with_kind(ErrorKind::HistoryGone));
-            }
-            response => response?.body,
+        Ok(connection.ask(HttpRequest::get(&target), retries)?.body)
+    }
+
+    /// Whether a node has other writes up to `fetched` than this watch has got. A node that lacks the
+    /// history, or is behind, proves nothing.
+    fn is_contradicted(&self, outage: Outage) -> Result<bool, Error> {
+        if self.recheck_after == self.fetched {
+            return Ok(false);
+        }
+        let mut again = match self.ask(self.recheck_after, Duration::ZERO, outage) {
+            Err(error) if error.kind == ErrorKind::HistoryGone => return Ok(false),
+            again => again?,
         };
+        again.changes.retain(|change| change.index <= self.fetched);
+        Ok(again.index > self.recheck_after && digest(&again.changes) != self.last_write)
+    }
+
+    /// The next changes, or `None` if the cluster's data was replaced.
+    fn ask_for_next(&mut self, wait: Duration, outage: Outage) -> Result<Option<Changes>, Error> {
+        let next = self.ask(self.fetched, wait, outage)?;
+        let interruptions = self.client.timed().interruptions();
+        if interruptions != self.interruptions && self.is_contradicted(outage)? {
+            return Ok(None);
+        }
+        self.interruptions = interruptions;
+        Ok(Some(next))
+    }
+
+    fn fetch(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
+        if let Some(error) = &self.replaced {
+            return Err(error.clone());
+        }
+        let next = match self.ask_for_next(wait, outage) {
+            // The filter was accepted before, so the cluster has no such index.
+            Err(error) if error.code() == Some("bad_request") => {
+                Err(error.with_kind(ErrorKind::HistoryGone))
+            }
+            next => next?.ok_or_else(|| {
+                let reason = "the node has gone back to older data; read the keys again";
+                Error::local(ErrorKind::HistoryGone, reason)
+            }),
+        };
+        let Changes { index, changes } =
+            next.inspect_err(|error| self.replaced = Some(error.clone()))?;
         self.fetched = index;
+        if let Some(last) = changes.chunk_by(|a, b| a.index == b.index).next_back() {
+            (self.recheck_after, self.last_write) = (last[0].index.saturating_sub(1), digest(last));
+        }
         for ChangedKey { key, value, index } in changes {
             let change = Change { key, value };
             match self.pending.back_mut() {

@@ -27,4 +27,7 @@ pub enum WriteResult {
     Locked(String),
     /// Nothing was done: the leader's disk does not answer.
     Stalled(String),
+    /// Nothing was done: the cluster may have forgotten an earlier copy of the write. Only the
+    /// response to a `WriteAfter` has this.
+    Forgotten,
 }

@@ -33,6 +33,7 @@ pub(super) mod turns;
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::os::fd::RawFd;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -58,6 +59,7 @@ use crate::format::wire::api::watch;
 use crate::http::messages::build_response::HoldsMemory;
 use crate::http::messages::error::Code;
 use crate::http::messages::event_stream;
+use crate::http::messages::requester::Arrival;
 use crate::http::middleware::request_guard::RequestGuard;
 use crate::http::routes::legacy::error::refusal_for;
 use crate::net::lingering_close::{Drain, LINGER_TIME};
@@ -106,9 +108,10 @@ impl Default for Timeouts {
 }
 
 /// Serves requests on `stream` until either side closes it, or the client misses a deadline. Once
-/// `stop` resolves, only the request under way is still answered.
+/// `stop` resolves, only the request under way is still answered. `socket` is that of `stream`.
 pub(super) async fn drive<S>(
     stream: S,
+    socket: Option<RawFd>,
     router: Router,
     guard: Arc<RequestGuard>,
     timeouts: Timeouts,
@@ -129,6 +132,7 @@ pub(super) async fn drive<S>(
     let service = service_fn(move |request| {
         respond(
             request,
+            socket,
             router.clone(),
             Arc::clone(&guard),
             service_activity.clone(),
@@ -204,14 +208,17 @@ fn count_refusal(error: &hyper::Error) {
 /// Admits and routes a request, and tracks the bodies of the request and the response.
 fn respond(
     mut request: Request<Incoming>,
+    socket: Option<RawFd>,
     mut router: Router,
     guard: Arc<RequestGuard>,
     activity: SharedActivity,
     timeouts: Timeouts,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+    let arrival = Arrival::on(socket, request.headers());
     let has_no_body = request.body().is_end_stream();
     activity.lock().begin_request(has_no_body);
-    let admitted = guard.admit(&mut request);
+    let mut owner_check = None;
+    let admitted = guard.admit(&mut request).map(|check| owner_check = check);
     activity.lock().is_watch = has_no_body && request.uri().path() == watch::PATH;
     let routed = match admitted {
         Ok(()) => Ok(router.call(request.map(|body| match has_no_body {
@@ -232,8 +239,16 @@ fn respond(
     async move {
         // A watch may have much to read and to encode before its first byte.
         poll_fn(|_| activity.lock().poll_may_send()).await;
+        // A route does nothing until its future is polled.
+        let routed = match owner_check {
+            Some(check) => Box::pin(check.refusal()).await.map_or(routed, Err),
+            None => routed,
+        };
         let mut response = match routed {
-            Ok(future) => future.await.unwrap_or_else(|never| match never {}),
+            Ok(route) => {
+                let Ok(response) = arrival.serve(route).await;
+                response
+            }
             Err(refused) => refused,
         };
         // If the route has left the body unread, and its rest has not arrived, hyper closes the

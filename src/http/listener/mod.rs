@@ -21,6 +21,7 @@ pub(crate) mod connection;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,14 +126,16 @@ struct ConnectionHandler {
 
 impl ConnectionHandler {
     async fn serve(self, stream: TcpStream, stopping: &mut watch::Receiver<bool>) {
-        let (router, guard, timeouts) = (self.router, self.guard, self.timeouts);
+        let guard = Arc::new(self.guard.for_connection(&stream));
+        let (router, timeouts) = (self.router, self.timeouts);
         set_socket_options(&stream, timeouts);
+        let socket = Some(stream.as_raw_fd());
         let mut stop = pin!(async {
             // An error means that the server has dropped the sender. That is a reason to stop, too.
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         let Some(tls) = self.access.tls() else {
-            return drive(stream, router, guard, timeouts, self.turns, stop).await;
+            return drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
         };
         let handshake = tls.acceptor().accept(stream);
         let stream = tokio::select! {
@@ -155,7 +158,7 @@ impl ConnectionHandler {
                 }
             },
         };
-        drive(stream, router, guard, timeouts, self.turns, stop).await;
+        drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
     }
 }
 

@@ -338,7 +338,7 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     assert_eq!(body["error"]["code"], "too_many_connections");
 
     settings.max_connections = 2;
-    server.access.reload(&settings).unwrap();
+    server.access.set_limit(&(&settings).into());
     until(&mut server.send(GET).await, "hello").await;
     drop(first);
     // The server notices the close a little later. Until then it is full.

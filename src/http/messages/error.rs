@@ -89,7 +89,7 @@ macro_rules! codes {
 codes! { public {
     BadRequest = BAD_REQUEST "bad_request" "The path, the query or the body is not understood.";
     InvalidKey = BAD_REQUEST "invalid_key" "The key to be written is empty or holds U+0000.";
-    InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key is not valid: see the description of the header.";
+    InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key or Idempotency-After is not valid: see the description of the header.";
     DuplicateKey = BAD_REQUEST "duplicate_key" "A key occurs twice in the batch.";
     Unauthorized = UNAUTHORIZED "unauthorized" "A token is needed, or the one given is not known.";
     Forbidden = FORBIDDEN "forbidden" "The token does not allow this request.";
@@ -113,7 +113,7 @@ codes! { public {
     IdempotencyKeyReused = UNPROCESSABLE_ENTITY "idempotency_key_reused" "Another request was sent with the same Idempotency-Key; nothing was done.";
     Busy = TOO_MANY_REQUESTS "busy" "The node already runs the maximum number of such operations.";
     Storage = INTERNAL_SERVER_ERROR "storage_failed" "The state machine failed; the reason is in the node's log messages.";
-    Unavailable = SERVICE_UNAVAILABLE "unavailable" "The node is starting, migrating or stopping.";
+    Unavailable = SERVICE_UNAVAILABLE "unavailable" "The node is starting, migrating or stopping, or it stood still while a write waited; nothing was done.";
     TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has reached its connection limit.";
     NoLeader = SERVICE_UNAVAILABLE "no_leader" "The cluster has no leader, or the leader reaches no majority; nothing was done.";
     StorageLocked = SERVICE_UNAVAILABLE "storage_locked" "Another process holds a lock on the leader's database; nothing was done, and reads go on.";
@@ -131,6 +131,7 @@ codes! { public {
     TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
 } private {
     PreconditionFailed = PRECONDITION_FAILED "precondition_failed" "The key does not meet If-Match or If-None-Match; nothing was changed.";
+    Forgotten = GONE "unconfirmed" "The cluster may have forgotten the writes after Idempotency-After. This request did nothing, but an earlier attempt may have been applied.";
     DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
     CopyCorrupt = INTERNAL_SERVER_ERROR "copy_corrupt" "The copy that the node has made fails its verification, and is not used; the node's own data is unchanged.";
     CorruptNode = SERVICE_UNAVAILABLE "data_corrupt" "This node does not serve its own data, which is corrupt; nothing was done. Ask another node.";
@@ -257,7 +258,8 @@ impl From<RequestError> for ApiError {
             RequestError::Unconfirmed => Code::Unconfirmed,
             RequestError::KeyReused => Code::IdempotencyKeyReused,
             RequestError::Timeout => Code::Timeout,
-            RequestError::Stopping => Code::Unavailable,
+            RequestError::Forgotten => Code::Forgotten,
+            RequestError::Stopping | RequestError::Stale => Code::Unavailable,
             RequestError::Storage(ref reason) if error.waits_for_switch() => {
                 return Self::unavailable(reason.to_string());
             }

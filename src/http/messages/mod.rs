@@ -8,3 +8,4 @@ pub(crate) mod event_stream;
 pub mod input;
 pub mod limits;
 pub(crate) mod preconditions;
+pub(crate) mod requester;

@@ -23,6 +23,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
+use super::kv::ASPEN_INDEX;
 use super::openapi::{PublicErrors, PublicQueryErrors};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::format::wire::api::responses::{Check, Checks, LiveMigration, Ready};
@@ -152,7 +153,9 @@ pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiE
 #[utoipa::path(get, path = "/livez", tag = "health",
     params(("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
     responses(
-        (status = 200, description = "The process answers", body = Live, example = json!({"status": "live"})),
+        (status = 200, description = "The process answers", body = Live,
+            headers(("Aspen-Index" = u64, description = "While the node serves: the last entry that it has applied, for `Idempotency-After`")),
+            example = json!({"status": "live"})),
         PublicQueryErrors,
     ))]
 pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
@@ -170,7 +173,12 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
         steps,
         files,
     };
-    Ok(build_response::json(StatusCode::OK, &live))
+    let mut response = build_response::json(StatusCode::OK, &live);
+    if let Some(applied) = app.node().ok().and_then(|node| node.last_applied()) {
+        let headers = response.headers_mut();
+        headers.insert(ASPEN_INDEX, applied.index.into());
+    }
+    Ok(response)
 }
 
 /// Whether the node serves linearizable requests, and knows of no corruption.

@@ -1,5 +1,6 @@
 //! `/api/kv/KEY`: one key.
 
+use std::sync::LazyLock;
 use std::time::Instant;
 
 use axum::extract::{Extension, Request, State};
@@ -19,7 +20,7 @@ use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
-use crate::http::messages::{build_response, input};
+use crate::http::messages::{build_response, input, requester};
 use crate::os::blocking_pool::compute;
 use crate::raft::{self, AppliedWrite, Consistency, KeyAt, Node, RequestError};
 
@@ -30,6 +31,16 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The last entry that a read saw.
 pub(super) const ASPEN_INDEX: HeaderName = HeaderName::from_static("aspen-index");
+
+/// Differs for each start of a node. A client that follows keys cannot tell in another way that the
+/// node may have come back with older data.
+const ASPEN_RUN: HeaderName = HeaderName::from_static("aspen-run");
+
+pub(super) fn with_run(mut response: Response) -> Response {
+    static RUN: LazyLock<HeaderValue> = LazyLock::new(|| rand::random::<u64>().into());
+    response.headers_mut().insert(ASPEN_RUN, RUN.clone());
+    response
+}
 
 /// The value of a key.
 #[utoipa::path(get, path = "/api/kv/{*key}", tag = "keys",
@@ -319,9 +330,9 @@ pub(super) async fn submit(
     node: &Node,
     write: Write,
 ) -> Result<AppliedWrite, ApiError> {
-    let began = Instant::now();
+    let (began, requester) = (Instant::now(), requester::current()?);
     let limit = NODE_TIMEOUT + raft::longest_transfer(write.bytes());
-    let written = timeout(limit, node.write(write)).await;
+    let written = timeout(limit, node.write_for(requester, write)).await;
     app.metrics().record_write(began.elapsed());
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }

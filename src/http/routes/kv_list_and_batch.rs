@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::kv::{
     ASPEN_INDEX, budgeted_response, build_write, conflict, idempotency_key, json_body,
-    mark_if_replayed, offload, submit,
+    mark_if_replayed, offload, submit, with_run,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
 use crate::format::entry::{Outcome, Plain};
@@ -32,7 +32,8 @@ use crate::storage::QueryResult;
     ),
     responses(
         (status = 200, description = "The page; all its pairs are read at the same moment", body = Page,
-            headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch")),
+            headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch"),
+                ("Aspen-Run" = String, description = "Differs for each start of a node")),
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null, "index": 1237})),
         ListErrors,
     ))]
@@ -65,7 +66,7 @@ pub(super) async fn list(
     let page = Page { pairs, next, index };
     let mut response = budgeted_response(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
-    Ok(response)
+    Ok(with_run(response))
 }
 
 /// Sets and deletes keys, all or none. With `expect`, only if those keys hold those values.

@@ -108,7 +108,7 @@ pub(super) async fn document(State(app): State<AppState>) -> Result<Response, Ap
     Ok(build_response::encoded(StatusCode::OK, app.description()))
 }
 
-/// The header that makes a write happen once.
+/// The headers that make a write happen once.
 pub(crate) struct IdempotencyKeyHeader;
 
 impl IntoParams for IdempotencyKeyHeader {
@@ -136,7 +136,21 @@ impl IntoParams for IdempotencyKeyHeader {
             .description(Some(description))
             .schema(Some(schema))
             .build();
-        vec![header]
+        let index = ObjectBuilder::new()
+            .schema_type(Type::Integer)
+            .minimum(Some(0))
+            .maximum(Some(i64::MAX));
+        let description = "With an Idempotency-Key: a recent index that the client had seen before it \
+             first sent this request. If the cluster may have forgotten the writes after that index, \
+             the request gets 410 and is not applied.";
+        let after = ParameterBuilder::new()
+            .name("Idempotency-After")
+            .parameter_in(ParameterIn::Header)
+            .required(Required::False)
+            .description(Some(description))
+            .schema(Some(index))
+            .build();
+        vec![header, after]
     }
 }
 
@@ -264,20 +278,20 @@ failures! {
     ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of an unconditional write of the pairs in the body.
     SetPairsErrors = BadRequest InvalidIdempotencyKey BodyTooSlow BodyTooLarge KeyTooLong ValueTooLarge BatchTooLarge
-        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
+        NotJson Compressed NoLeader NotMember Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a read of a page of keys.
     ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
-        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
+        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a read of a raw value.
     ReadRawErrors = BadRequest KeyNotFound PreconditionFailed NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of a write of a raw value, except the conflict, which has a body of its own.
     WriteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow PreconditionFailed BodyTooLarge ValueTooLarge PathTooLong
-        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
+        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
     /// Errors of a removal of a raw value.
     DeleteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey KeyNotFound BodyTooSlow PreconditionFailed BodyTooLarge PathTooLong
-        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
+        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
     /// Errors of a watch.
     WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt CorruptNode;
     /// Errors of a compaction.
@@ -285,11 +299,11 @@ failures! {
     /// Errors of a scrub.
     ScrubErrors = BadRequest Refused DiskFull Storage DataCorrupt;
     /// Errors of a removal of one key.
-    DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed
+    DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed Forgotten
         DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
-        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
+        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
     StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt CopyCorrupt CorruptNode;
     /// Errors of a digest.

@@ -10,6 +10,7 @@ use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
+use super::kv::with_run;
 use super::openapi::WatchErrors;
 use super::watcher_slots;
 use crate::format::wire::api::watch::Changes;
@@ -36,9 +37,11 @@ const HEARTBEAT: Duration = Duration::from_secs(5);
         ("key" = Option<String>, Query, description = "Only this key; not with `prefix`", min_length = 1, example = "greeting"),
         ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now", example = 1237),
         ("wait" = Option<u16>, Query, description = "Seconds to wait for a change, 10 by default", maximum = 300, example = 0),
+        ("ttls" = Option<bool>, Query, description = "Whether the change of a key that expires has its `ttl`", example = true),
     ),
     responses(
         (status = 200, description = "The next changes; none if the time is over or the node stops", body = Changes,
+            headers(("Aspen-Run" = String, description = "Differs for each start of a node")),
             example = json!({"index": 1240, "changes": [{"key": "user/18", "value": null, "index": 1238}]})),
         WatchErrors,
     ))]
@@ -49,7 +52,7 @@ pub(super) async fn watch(
     headers: HeaderMap,
 ) -> Response {
     let begun = begin(app, caller, &uri, &headers).await;
-    begun.unwrap_or_else(|error| event_stream::refusal(&uri, &headers, error))
+    with_run(begun.unwrap_or_else(|error| event_stream::refusal(&uri, &headers, error)))
 }
 
 async fn begin(
@@ -59,7 +62,7 @@ async fn begin(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.phase().serving_node()?.clone();
-    let (filter, after, wait) = input::watch(uri.query(), headers)?;
+    let (filter, after, wait, has_ttls) = input::watch(uri.query(), headers)?;
     let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
     caller.require(Permission::Read(&prefix))?;
     let place = watcher_slots::take()?;
@@ -72,6 +75,7 @@ async fn begin(
         caller,
         prefix,
         watch,
+        has_ttls,
         place,
     };
     match event_stream::is_wanted(headers) {
@@ -86,6 +90,7 @@ struct Watcher {
     /// What the caller must be allowed to read, for as long as the watch lasts.
     prefix: String,
     watch: Watch,
+    has_ttls: bool,
     place: CountGuard,
 }
 
@@ -121,7 +126,7 @@ impl Watcher {
         let mut pieces = loop {
             let batch = self.next(left().min(HEARTBEAT)).await?;
             if !batch.changes.is_empty() || left().is_zero() || self.is_stopping() {
-                break ChangePieces::json(batch);
+                break ChangePieces::json(batch).with_ttls(self.has_ttls);
             }
         };
         let first = pieces.next_piece();
@@ -144,12 +149,14 @@ impl Watcher {
 
     async fn stream(mut self) -> Result<Response, ApiError> {
         let first = self.next(Duration::ZERO).await?;
-        let first = stream::iter(ChangePieces::event(first, event_stream::RETRY));
+        let first =
+            stream::iter(ChangePieces::event(first, event_stream::RETRY).with_ttls(self.has_ttls));
         let later = stream::unfold(Some(self), |watcher| async {
             let mut watcher = watcher?;
             Some(match watcher.next(HEARTBEAT).await {
                 Ok(batch) => {
-                    let event = stream::iter(ChangePieces::event(batch, ""));
+                    let event =
+                        stream::iter(ChangePieces::event(batch, "").with_ttls(watcher.has_ttls));
                     (
                         event.left_stream(),
                         Some(watcher).filter(|it| !it.is_stopping()),

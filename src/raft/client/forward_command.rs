@@ -193,7 +193,7 @@ impl LeaderClient {
         if let Command::RaiseLevel(_) = command {
             self.require_raising_leader(id, address).await?;
         }
-        let call = Call::Command(command);
+        let call = |_| Some(Call::Command(command));
         match self.forward(id, address, call, COMMAND_TIME).await {
             Ok(Some(Answer::Commanded(result))) => result,
             Ok(Some(_)) => Err(Refusal::Unconfirmed),

@@ -2,6 +2,7 @@
 //! that arrive meanwhile go in the next message.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use openraft::errors::ClientWriteError;
@@ -10,11 +11,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::requester::Requester;
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
 use crate::format::limits::sets_unusual_key;
 use crate::format::wire::peer::{Answer, Call};
 use crate::format::wire::write_result::WriteResult;
+use crate::os::pauses::{Moment, Pause};
 use crate::raft::disk::write_gate::SPACE_TIME;
 use crate::raft::timing::REQUEST_TIME;
 use crate::storage::disk_reserve::SpaceRequest;
@@ -30,9 +33,16 @@ const BATCH_BYTES: usize = 1 << 20;
 /// leader and one on a follower. The log can sync the writes of several messages together.
 const MAX_IN_FLIGHT: usize = 8;
 
+/// The first protocol with [`Call::WriteAfter`].
+const AFTER_PROTOCOL: u32 = 5;
+
+/// How long after a pause a leader may still be reading writes that were forwarded before.
+const FORWARDED_BACKLOG: Duration = Duration::from_millis(250);
+
 /// A write that waits to be sent.
 pub(super) struct PendingWrite {
     pub(super) request: Request,
+    pub(super) requester: Requester,
     pub(super) result: oneshot::Sender<WriteResult>,
 }
 
@@ -55,9 +65,17 @@ impl Responder {
 
 impl LeaderClient {
     /// Proposes writes that another node has forwarded to this one. They are never forwarded again.
-    pub(crate) async fn propose_for_others(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+    pub(crate) async fn propose_for_others(
+        &self,
+        writes: Vec<(Request, Option<u64>)>,
+        arrived: Moment,
+    ) -> Vec<WriteResult> {
+        // Only the other node knows whether the clients still wait. If so, it sends the writes again.
+        if arrived.until_now().has(Pause::Short, FORWARDED_BACKLOG) {
+            return vec![WriteResult::NotLeader; writes.len()];
+        }
         let _in_flight = self.forwarded_writes.subscribe();
-        self.propose_all(requests).await
+        self.propose_unless_forgotten(writes).await
     }
 
     /// Proposes a request that only a leader may make, if this node leads. Returns whether it is
@@ -72,7 +90,7 @@ impl LeaderClient {
 
     /// Proposes writes on this node, if it leads, and never forwards them. Returns one result for
     /// each request.
-    async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+    pub(super) async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
         // If another process has locked the database, wait briefly for that lock to end: these
         // writes are not in the log yet, so they can still be refused. Stop waiting if this node no
@@ -180,6 +198,10 @@ impl LeaderClient {
             }
             // Drop writes whose callers have given up and reported them as unconfirmed.
             queued.retain(|write| !write.result.is_closed());
+            // This result makes the caller check the write again, and refuse it.
+            for stale in queued.extract_if(.., |write| write.requester.is_stale()) {
+                let _ = stale.result.send(WriteResult::NotLeader);
+            }
             if queued.is_empty() {
                 continue;
             }
@@ -202,19 +224,20 @@ impl LeaderClient {
     }
 
     async fn send(&self, batch: Vec<PendingWrite>, permit: OwnedSemaphorePermit) {
-        let (requests, mut responders): (Vec<_>, Vec<_>) = batch
+        let (writes, mut responders): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|write| {
                 let idempotent = matches!(write.request, Request::Idempotent(_));
                 let result = Some(write.result);
-                (write.request, Responder { result, idempotent })
+                let responder = Responder { result, idempotent };
+                ((write.request, write.requester), responder)
             })
             .unzip();
         let results = match self.known_leader() {
-            KnownLeader::Me => self.propose_all(requests).await,
+            KnownLeader::Me => self.propose_unless_forgotten(with_after(writes)).await,
             KnownLeader::Other { id, address } => {
                 // Boxed, or a leader would copy this large future with each batch.
-                let mut forwarded = Box::pin(self.forward_writes(id, &address, requests));
+                let mut forwarded = Box::pin(self.forward_writes(id, &address, writes));
                 tokio::select! {
                     biased;
                     results = &mut forwarded => results,
@@ -240,10 +263,19 @@ impl LeaderClient {
         &self,
         id: u64,
         address: &str,
-        requests: Vec<Request>,
+        writes: Vec<(Request, Requester)>,
     ) -> Vec<WriteResult> {
-        let count = requests.len();
-        let call = Call::Write(requests);
+        let count = writes.len();
+        let call = |protocol| {
+            // Connecting may have taken long. The writes that are not stale come back at once.
+            if writes.iter().any(|(_, requester)| requester.is_stale()) {
+                return None;
+            }
+            Some(match protocol {
+                AFTER_PROTOCOL.. => Call::WriteAfter(with_after(writes)),
+                _ => Call::Write(writes.into_iter().map(|(request, _)| request).collect()),
+            })
+        };
         match self.forward(id, address, call, REQUEST_TIME).await {
             Ok(Some(Answer::Written(results))) if results.len() == count => results,
             Ok(Some(_)) => vec![WriteResult::Unconfirmed; count],
@@ -257,4 +289,9 @@ impl LeaderClient {
             }
         }
     }
+}
+
+fn with_after(writes: Vec<(Request, Requester)>) -> Vec<(Request, Option<u64>)> {
+    let with_after = |(request, requester): (_, Requester)| (request, requester.after);
+    writes.into_iter().map(with_after).collect()
 }

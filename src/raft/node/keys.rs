@@ -5,7 +5,7 @@ use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::corruption::actions::forwarded_read::ReadTarget;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
-use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, ServeError};
+use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester, ServeError};
 use crate::storage::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
@@ -22,9 +22,18 @@ impl Node {
     /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
     /// error, it is never applied.
     pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
+        self.write_for(Requester::on(None), request).await
+    }
+
+    pub(crate) async fn write_for(
+        &self,
+        requester: Requester,
+        request: Request,
+    ) -> Result<AppliedWrite, RequestError> {
         self.check_keys_of(&request).await?;
         self.0.client.require_level(request.feature_level()).await?;
-        self.0.client.write(request, LEADER_WAIT_LIMIT).await
+        let client = &self.0.client;
+        client.write(request, requester, LEADER_WAIT_LIMIT).await
     }
 
     /// The value of a key.

@@ -20,11 +20,13 @@ use tonic::body::Body;
 use tonic::server::StreamingService;
 use tonic::{Status, Streaming};
 
+use crate::format::entry;
 use crate::format::limits;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{
     Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode,
 };
+use crate::os::pauses::Moment;
 use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::corruption::actions::{forwarded_read, repair_snapshot};
@@ -193,6 +195,7 @@ impl Service {
         from: u64,
         mut messages: Streaming<Bytes>,
     ) -> Result<MessageStream, Status> {
+        let arrived = Moment::now();
         let message = messages.message().await?;
         let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
         let call = decode::<Call>(&message).map_err(|error| {
@@ -203,7 +206,7 @@ impl Service {
         // Free the encoded message now. Otherwise a write of several megabytes would be in memory
         // twice until it is answered.
         drop(message);
-        single_response(&self.execute(from, call).await?)
+        single_response(&self.execute(from, call, arrived).await?)
     }
 
     /// Answers a node that is no member, too: a new member is asked before it knows the others.
@@ -239,6 +242,7 @@ impl Service {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
             Call::Transfer { .. } => return None,
             Call::Write(_)
+            | Call::WriteAfter(_)
             | Call::ReadIndex
             | Call::LeaseRead
             | Call::Command(_)
@@ -254,7 +258,7 @@ impl Service {
             .then_some(Answer::NoMember(membership_index))
     }
 
-    async fn execute(&self, from: u64, call: Call) -> Result<Answer, Status> {
+    async fn execute(&self, from: u64, call: Call, arrived: Moment) -> Result<Answer, Status> {
         if let Some(response) = self.refuse_non_member(from, &call) {
             return Ok(response);
         }
@@ -314,13 +318,10 @@ impl Service {
                 }))
             }
             Call::Write(requests) => {
-                // The forwarding node should have refused a write that exceeds the limits.
-                if let Some(reason) = requests.iter().find_map(|r| limits::check_request(r).err()) {
-                    return Err(self.refused(from, &format!("a write that is refused: {reason}")));
-                }
-                let results = self.leader.propose_for_others(requests).await;
-                Ok(Answer::Written(results))
+                let writes = requests.into_iter().map(|request| (request, None));
+                self.write(from, writes.collect(), arrived).await
             }
+            Call::WriteAfter(writes) => self.write(from, writes, arrived).await,
             Call::ReadIndex => read_index(self.leader.read_index(Confirmation::Majority).await),
             Call::LeaseRead => read_index(self.leader.read_index(Confirmation::Lease).await),
             Call::ReadIndexWithVote(vote) => {
@@ -336,6 +337,21 @@ impl Service {
             Call::Condition => Ok(Answer::Condition(self.condition().await)),
             Call::Command(command) => Ok(Answer::Commanded(self.leader.execute(command).await)),
         }
+    }
+
+    async fn write(
+        &self,
+        from: u64,
+        writes: Vec<(entry::Request, Option<u64>)>,
+        arrived: Moment,
+    ) -> Result<Answer, Status> {
+        // The forwarding node should have refused a write that exceeds the limits.
+        let mut requests = writes.iter().map(|(request, _)| request);
+        if let Some(reason) = requests.find_map(|request| limits::check_request(request).err()) {
+            return Err(self.refused(from, &format!("a write that is refused: {reason}")));
+        }
+        let results = self.leader.propose_for_others(writes, arrived).await;
+        Ok(Answer::Written(results))
     }
 
     /// This node's condition, as reported to other members.

@@ -14,7 +14,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use crate::format::entry::Entry;
 use crate::format::expiry::{Expiries, Expiry};
-use crate::format::idempotency::IdempotencyRecord;
+use crate::format::idempotency::{IdempotencyRecord, Recollection};
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::sqlite;
 use crate::format::sqlite::expiry::{self, ExpiryTable};
@@ -24,7 +24,7 @@ use crate::statefile::reader::{CheckedPairs, SourceError, StopScan};
 use crate::storage::apply::{self, Rows};
 use crate::storage::pagination::{self, Collector};
 use crate::storage::sqlite::pool::Pool;
-use crate::storage::sqlite::read::{GET, in_read_transaction, last_applied};
+use crate::storage::sqlite::read::{GET, in_read_transaction, last_applied, recall};
 use crate::storage::sqlite::write::Statements;
 use crate::storage::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
 
@@ -78,6 +78,10 @@ impl Layers {
             writer: Mutex::new(writer),
             path,
         })
+    }
+
+    pub(super) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.readers.read(|changes| recall(changes, key, after))
     }
 
     pub(super) fn expiries(&self) -> Result<Expiries, StorageError> {

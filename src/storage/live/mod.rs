@@ -29,6 +29,7 @@ use super::{
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::migration::Prepared;
@@ -221,6 +222,13 @@ impl StateMachine for LiveEngine {
         self.either(
             |layers| layers.read(Query::Page(range)),
             |sqlite| sqlite.read_keys(range),
+        )
+    }
+
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.either(
+            |layers| layers.recall(key, after),
+            |sqlite| sqlite.recall(key, after),
         )
     }
 

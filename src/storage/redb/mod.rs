@@ -14,6 +14,7 @@
 pub(super) mod check_and_open;
 pub(super) mod pinned;
 mod read_snapshot;
+mod recall;
 mod replace;
 mod scan;
 mod write;
@@ -42,6 +43,7 @@ use super::{
 };
 use crate::format::entry::{Entry, Payload};
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::redb::tables;
 use crate::fs::durable;
@@ -326,6 +328,12 @@ impl backend::StorageBackend for RedbBackend {
                 None => Ok(None),
             };
             query.run(last, |keys| pagination::values(keys, value), scan, expiry)
+        })
+    }
+
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.with("read", |database| {
+            recall::recall(&database.begin_read()?, key, after)
         })
     }
 

@@ -174,14 +174,14 @@ impl StoredRows for RedbRows<'_> {
 
 type IndexAndRow<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, IdempotencyRow>);
 
-fn index_and_record(
+pub(super) fn index_and_record(
     row: Option<IndexAndRow<'_>>,
 ) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
     let record = |(index, value): IndexAndRow<'_>| Ok((index.value(), decode(value.value().1)?));
     row.map(record).transpose()
 }
 
-fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {
+pub(super) fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {
     IdempotencyRecord::decode(record).map_err(corrupt)
 }
 

@@ -22,7 +22,7 @@ mod checkpoint;
 mod copy;
 mod detect_overwrite;
 pub(super) mod failed_pages;
-mod lock_holders;
+pub(super) mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
 mod read_snapshot;
@@ -57,6 +57,7 @@ use super::{
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, Access};
 use crate::fs::sqlite_vfs::checked_pages;
@@ -308,6 +309,11 @@ impl backend::StorageBackend for SqliteBackend {
     fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
         self.database
             .read(|connection| read::keys(connection, range))
+    }
+
+    fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.database
+            .read(|connection| read::recall(connection, key, after))
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

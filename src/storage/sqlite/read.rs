@@ -3,9 +3,12 @@
 use std::ops::Bound;
 
 use rusqlite::types::Type;
-use rusqlite::{Connection, OptionalExtension as _};
+use rusqlite::{Connection, OptionalExtension as _, ToSql};
 
+use super::write::index_and_record;
+use crate::format::idempotency::Recollection;
 use crate::format::raft_metadata::{self, LogId};
+use crate::format::sqlite;
 use crate::format::sqlite::expiry::ExpiryTable;
 use crate::storage::pagination::{self, Collector};
 use crate::storage::{PairPage, Query, QueryResult, Range};
@@ -38,6 +41,32 @@ pub(super) fn keys(connection: &Connection, range: &Range) -> rusqlite::Result<Q
             page: scan(connection, range, "''")?,
             ..QueryResult::default()
         })
+    })
+}
+
+pub(crate) fn recall(
+    connection: &Connection,
+    key: &str,
+    after: u64,
+) -> rusqlite::Result<Recollection> {
+    let first = |clauses: &str, parameters: &[&dyn ToSql]| {
+        let sql = format!("SELECT log_index, record FROM aspen_idempotency {clauses} LIMIT 1");
+        let mut select = connection.prepare_cached(&sql)?;
+        select.query_row(parameters, index_and_record).optional()
+    };
+    in_read_transaction(connection, || {
+        let mut recalled = Recollection {
+            applied: last_applied(connection)?.map_or(0, |last| last.index),
+            ..Recollection::default()
+        };
+        if sqlite::has_table(connection, sqlite::IDEMPOTENCY)? {
+            let after = sqlite::log_index(after);
+            let later = first("WHERE log_index > ?1 ORDER BY log_index", &[&after])?;
+            recalled.own = first("WHERE key = ?1", &[&key])?;
+            recalled.first_after = later.map(|(_, first)| first);
+            recalled.newest = first("ORDER BY log_index DESC", &[])?.map(|(_, newest)| newest);
+        }
+        Ok(recalled)
     })
 }
 

@@ -372,7 +372,7 @@ impl StoredRows for Statements<'_> {
     }
 }
 
-fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
+pub(super) fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
     let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
     let record = record.map_err(Statements::corrupt)?;
     Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))

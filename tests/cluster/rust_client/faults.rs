@@ -1,17 +1,21 @@
 //! The client while nodes fail, and while others write.
 
 use std::error::Error as _;
-use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::net::TcpListener;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use aspen_client::{Batch, Client, ErrorKind};
+use common::client::{put, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::OnDrop;
 use common::node::reserved_address;
 
 use super::{HOUR, SECOND, client_of, ctl, failure};
+use crate::cluster::late_writes::{RECORDS, forgetful, write_others};
 
 #[test(slow)]
 fn threads_count_exactly_and_a_watch_sees_each_step_while_leaders_hang_and_die() {
@@ -196,10 +200,16 @@ fn after_a_lost_response_only_a_conflict_proves_that_nothing_was_written() {
         let client = Client::new([listener.local_addr().unwrap().to_string()]).unwrap();
         let writer = std::thread::spawn(move || client.put("k", "v"));
         let accept = || {
-            let (socket, _) = listener.accept().unwrap();
-            let mut lines = BufReader::new(&socket).lines().map(Result::unwrap);
-            let key = lines.find(|line| line.starts_with("idempotency-key"));
-            (key.unwrap(), socket)
+            loop {
+                let (mut socket, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&socket).lines().map(Result::unwrap);
+                let mut head = lines.take_while(|line| !line.is_empty());
+                if let Some(key) = head.find(|line| line.starts_with("idempotency-key")) {
+                    return (key, socket);
+                }
+                // The client asks for an index first.
+                write!(socket, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n").unwrap();
+            }
         };
         let (first_key, _) = accept();
         let (second_key, mut socket) = accept();
@@ -207,4 +217,84 @@ fn after_a_lost_response_only_a_conflict_proves_that_nothing_was_written() {
         assert_eq!(first_key, second_key);
         assert_eq!(failure(writer.join().unwrap()), expected);
     }
+}
+
+/// A relay to `node` that loses the response to the first write, after so many other writes.
+fn losing_relay(node: SocketAddr, other_writes: usize) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let has_lost = Arc::new(AtomicBool::new(false));
+    let relay = move |mut client: TcpStream| -> io::Result<()> {
+        let mut server = TcpStream::connect(node)?;
+        let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+        std::thread::spawn(move || io::copy(&mut from, &mut to));
+        let mut buffer = [0; 4096];
+        while let length @ 1.. = server.read(&mut buffer)? {
+            let is_of_write = String::from_utf8_lossy(&buffer[..length]).contains("\"index\":");
+            if is_of_write && !has_lost.swap(true, Ordering::Relaxed) {
+                write_others(node, other_writes);
+                break;
+            }
+            client.write_all(&buffer[..length])?;
+        }
+        client.shutdown(std::net::Shutdown::Both)
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let relay = relay.clone();
+            std::thread::spawn(move || relay(client?));
+        }
+    });
+    address
+}
+
+#[test(slow)]
+fn a_retry_succeeds_unless_the_cluster_may_have_forgotten_the_first_attempt() {
+    let cluster = forgetful(&["sqlite"]);
+    let node = cluster.address(1);
+    let increment =
+        |old: Option<&str>| (old.unwrap_or("0").parse::<u32>().unwrap() + 1).to_string();
+    let client = |others| Client::new([losing_relay(node, others).to_string()]).unwrap();
+    let error = client(RECORDS).update("n", increment).unwrap_err();
+    assert_eq!(error.code(), Some("unconfirmed"));
+    assert_eq!(failure::<()>(Err(error)), (ErrorKind::Unavailable, true));
+    assert_eq!(client(2).update("n", increment).unwrap(), "2");
+
+    for (others, code) in [(RECORDS, 75), (2, 0)] {
+        let relay = losing_relay(node, others);
+        assert_eq!(ctl(relay, &["put", "k", "v"]), Some(code));
+    }
+    assert_eq!(value(node, "n").unwrap(), "2");
+}
+
+#[test(slow)]
+fn mirrors_and_watches_notice_that_a_disk_was_put_back() {
+    let (mut cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
+    let (client, data, copy) = (client_of(&cluster), cluster.data(1), dir.join("copy"));
+    let copy_dir = |from, to| {
+        let copied = Command::new("cp").arg("-aT").args([from, to]).status();
+        assert!(copied.unwrap().success());
+    };
+    cluster.stop(1);
+    copy_dir(&data, &copy);
+    let node = cluster.start(1);
+    let mut late_watch = client.watch("").unwrap();
+    put(node, "lost", "1");
+    late_watch.next().unwrap().unwrap();
+    let (mut mirror, mut watch) = (client.mirror("").unwrap(), client.watch("").unwrap());
+    assert_eq!(mirror.next().unwrap().unwrap().get("lost"), Some("1"));
+
+    cluster.stop(1);
+    std::fs::remove_dir_all(&data).unwrap();
+    copy_dir(&copy, &data);
+    cluster.start(1);
+    // The watch finds that its index is gone, and stays failed when that index exists again.
+    for _ in 0..2 {
+        assert_eq!(failure(watch.poll(SECOND)), (ErrorKind::HistoryGone, false));
+        put(node, "new", "1");
+    }
+    let gone = failure(late_watch.poll(SECOND));
+    assert_eq!(gone, (ErrorKind::HistoryGone, false));
+    let keys = mirror.next().unwrap().unwrap();
+    assert_eq!(Vec::from_iter(keys.values().keys()), ["new"]);
 }

@@ -24,6 +24,9 @@ use common::disk::slow;
 /// than two elections.
 const FAULT_MS: std::ops::Range<u64> = 20..2500;
 
+/// Longer than a client waits for a response.
+const LONG_FAULT_MS: std::ops::Range<u64> = 2000..5000;
+
 /// One-way latencies in milliseconds: within a building, a country, the world.
 const DISTANCES: [u64; 3] = [1, 20, 200];
 
@@ -115,6 +118,16 @@ pub(crate) const PAUSE: Fault = Fault {
         for victim in &victims {
             testbed.signal(*victim, Signal::SIGCONT);
         }
+    },
+};
+
+/// SIGSTOP of one node for so long that its clients give up on it, and others write much.
+pub(crate) const LONG_PAUSE: Fault = Fault {
+    name: "long pause",
+    inject: |testbed, rng| {
+        let time = Duration::from_millis(rng.random_range(LONG_FAULT_MS));
+        let paused = testbed.pause_for(victim(testbed, rng), time);
+        paused.join().unwrap();
     },
 };
 

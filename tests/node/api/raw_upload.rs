@@ -1,12 +1,11 @@
 //! A state upload of OpenTofu or Terraform may arrive again, late, and through another node.
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use common::client::{put, value};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
-use common::node::{Response, node_on, parse};
+use common::node::{Response, node_on};
 use serde_json::json;
 
 use super::raw::raw;
@@ -100,35 +99,6 @@ fn a_repeated_upload_gets_the_first_response_from_any_node() {
         }
     }
     assert_eq!(value(cluster.address(1), "state"), Some(state(2)));
-}
-
-/// The cluster has no record of this upload, as after a long time.
-#[test]
-fn an_upload_that_a_newer_state_has_overtaken_is_stored_only_if_it_is_sent_again() {
-    let dir = quick_scratch();
-    let mut node = node_on(&dir).start();
-    let address = node.ready();
-    put(address, "state", &state(1));
-    let body = state(2);
-    let mut stream = TcpStream::connect(address).unwrap();
-    let ((name, md5), length) = (MD5, body.len());
-    write!(
-        stream,
-        "PUT /api/raw/state?ID=x HTTP/1.1\r\nHost: localhost\r\n{name}: {md5}\r\n\
-         Content-Length: {length}\r\nExpect: 100-continue\r\nConnection: close\r\n\r\n"
-    )
-    .unwrap();
-    let mut interim = *b"HTTP/1.1 100 Continue\r\n\r\n";
-    stream.read_exact(&mut interim).unwrap();
-    upload(address, "y", &state(3));
-    stream.write_all(body.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    assert_eq!(parse(&response).status, 503, "{response}");
-    assert_eq!(value(address, "state"), Some(state(3)));
-
-    assert_eq!(upload(address, "x", &body).status, 200);
-    assert_eq!(value(address, "state"), Some(body));
 }
 
 #[test]

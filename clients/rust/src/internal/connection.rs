@@ -2,8 +2,10 @@
 //!
 //! If a node cannot be reached, is silent, refuses the token, or answers 502, 503 or 504, the next
 //! node gets the request. Any other response is final, and the next request goes to the node that gave
-//! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent. If
-//! every node has failed, `retry` decides whether there is another round.
+//! it. If every node has failed, `retry` decides whether there is another round.
+//!
+//! A write has an `Idempotency-Key`, so it is applied only once, however often it is sent. Its
+//! `Idempotency-After` lets the cluster refuse it if that key may be forgotten.
 //!
 //! Of several endpoints, each is asked for its cluster before it gets such a request. So a client
 //! does not fail over to another cluster.
@@ -19,7 +21,8 @@ use serde_json::Value;
 
 use super::cause::{Cause, Doubt};
 use super::endpoint_states::EndpointStates;
-use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, WATCH_PATH, Wait};
+use super::observed::{FRESH, Observed, index_in};
+use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Idempotency, Sender, WATCH_PATH, Wait};
 use super::retry::{self, Decision, Failure, PAUSE, Policy};
 use crate::{Error, ErrorKind};
 
@@ -32,6 +35,9 @@ const MAX_TARGET_BYTES: usize = 16 << 10;
 
 /// The request for a node's status.
 pub const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
+
+/// Its response has the node's index, and needs neither a token nor a leader.
+const LIVEZ: HttpRequest<'_> = HttpRequest::get("/livez");
 
 /// Whom a connection serves.
 #[derive(Clone, Copy)]
@@ -74,6 +80,7 @@ pub struct Connection {
     endpoints: Arc<[String]>,
     caller: Caller,
     endpoint_states: Arc<Mutex<EndpointStates>>,
+    observed: Arc<Mutex<Observed>>,
 }
 
 impl Connection {
@@ -83,6 +90,7 @@ impl Connection {
             endpoints: endpoints.into(),
             caller,
             endpoint_states: Arc::default(),
+            observed: Arc::default(),
         }
     }
 
@@ -153,13 +161,22 @@ impl Connection {
             retries.wait = Wait::LargeWrite;
         }
         let mut call = Call::new(self, request, Some(&key), retries);
-        match call.run() {
-            Ok(response) => Ok(response.body),
+        match call.run::<Value>() {
+            Ok(Answer { body, .. }) => {
+                self.observed.lock().note_index(body["index"].as_u64());
+                let invalid = |error| Error::invalid_response(&self.by_preference()[0], error);
+                serde_json::from_value(body).map_err(invalid)
+            }
             // The cluster stores a conflict under the idempotency key, so it holds for all attempts.
             Err(error) if error.kind == ErrorKind::Conflict => Err(error),
             Err(error) if call.is_in_doubt => Err(error.with_doubt(Doubt::EarlierAttempt)),
             Err(error) => Err(error),
         }
+    }
+
+    /// Changes whenever the cluster may have gone back to older data.
+    pub(crate) fn interruptions(&self) -> u64 {
+        self.observed.lock().interruptions
     }
 
     pub(crate) fn serves_application(&self) -> bool {
@@ -180,6 +197,8 @@ struct Call<'a> {
     connection: &'a Connection,
     request: HttpRequest<'a>,
     idempotency_key: Option<&'a str>,
+    /// See [`Idempotency`].
+    after: Option<u64>,
     retries: Retries<'a>,
     began: Instant,
     limit: Duration,
@@ -201,6 +220,7 @@ impl<'a> Call<'a> {
             connection,
             request,
             idempotency_key,
+            after: None,
             retries,
             began: Instant::now(),
             limit: connection.sender.limit().unwrap_or(RETRY_TIMEOUT),
@@ -308,6 +328,9 @@ impl<'a> Call<'a> {
                     if error.is_no_response() {
                         connection.endpoint_states.lock().note_silence(&endpoint);
                     }
+                    if self.is_watch() && error.is_retryable() {
+                        connection.observed.lock().interruptions += 1;
+                    }
                     self.is_in_doubt |= error.may_have_happened();
                     errors.push(error);
                 }
@@ -342,14 +365,43 @@ impl<'a> Call<'a> {
                 return Err(error.with_doubt(Doubt::None));
             }
         }
-        let response = sender.send(endpoint, self.request, self.idempotency_key, wait)?;
+        if self.idempotency_key.is_some() && !(self.is_in_doubt && self.after.is_some()) {
+            self.after = self.recent_index(&sender, endpoint, wait)?;
+        }
+        let (after, sent) = (self.after, Instant::now());
+        let idempotency = self.idempotency_key.map(|key| Idempotency { key, after });
+        let response = sender.send(endpoint, self.request, idempotency, wait)?;
+        self.connection.observed.lock().note(response.headers());
         // A node's "nothing was done" may come through a proxy that has tried another node first.
         let may_hide_attempt =
             self.connection.serves_application() && response.status().is_server_error();
         match Answer::parse(endpoint, self.request, response) {
             Err(error) if may_hide_attempt => Err(error.with_doubt(Doubt::ThisAttempt)),
+            Err(error) if error.is_forgotten() => {
+                self.connection.observed.lock().note_index(None);
+                // During a slow attempt, a proxy may have tried another node first.
+                self.is_in_doubt |= sent.elapsed() >= FRESH;
+                Err(error)
+            }
             response => response,
         }
+    }
+
+    /// `None` if the client knows none, and the endpoint does not tell, as while it starts. The request
+    /// is part of the attempt, so its failure counts as the write's.
+    fn recent_index(
+        &self,
+        sender: &Sender,
+        endpoint: &str,
+        wait: Wait,
+    ) -> Result<Option<u64>, Error> {
+        if let Some(index) = self.connection.observed.lock().fresh_index() {
+            return Ok(Some(index));
+        }
+        let mut response = sender.send(endpoint, LIVEZ, None, wait)?;
+        // The write can use this connection only after the body.
+        drop(response.body_mut().read_to_vec());
+        Ok(index_in(response.headers()))
     }
 
     /// Watches and applications cut their early attempts short, even with a single endpoint. That may
@@ -386,6 +438,10 @@ impl<'a> Call<'a> {
     fn another_node_may_serve(&self, error: &Error) -> bool {
         if let Cause::Clusters(_) = error.cause {
             return self.connection.serves_application();
+        }
+        if error.is_forgotten() {
+            // No attempt was carried out, so the next one can have a newer index.
+            return !self.is_in_doubt;
         }
         // Each node has its own configuration of tokens.
         error.is_retryable() || error.kind == ErrorKind::Denied || self.cannot_watch(error)

@@ -7,6 +7,7 @@ mod dial;
 mod endpoint_states;
 mod liveness;
 mod names;
+mod observed;
 pub mod request;
 pub(crate) mod retry;
 pub mod tls;

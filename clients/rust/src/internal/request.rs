@@ -15,6 +15,7 @@ use super::cause::{Cause, Doubt, Silence, SilenceKind};
 use super::dial::{AddressOrName, NOT_CONNECTED, Tcp};
 use super::liveness::{Busy, WhileAlive};
 use super::names::Names;
+use super::observed::index_in;
 use super::tls::{TlsConnector, Trust};
 use super::token::BearerToken;
 use crate::Error;
@@ -85,6 +86,14 @@ impl<'a> HttpRequest<'a> {
             body,
         }
     }
+}
+
+/// What makes a write safe to repeat.
+#[derive(Clone, Copy)]
+pub struct Idempotency<'a> {
+    pub(super) key: &'a str,
+    /// An index from before every attempt that may have been carried out.
+    pub(super) after: Option<u64>,
 }
 
 /// How long to wait for a response to begin.
@@ -169,11 +178,10 @@ impl Sender {
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
-        idempotency_key: Option<&str>,
+        idempotency: Option<Idempotency<'_>>,
         wait: Wait,
     ) -> Result<Response<Body>, Error> {
-        let send =
-            |token: Option<&str>| self.send_as(token, endpoint, request, idempotency_key, wait);
+        let send = |token: Option<&str>| self.send_as(token, endpoint, request, idempotency, wait);
         let token = self.token.current();
         let result = send(token.as_deref());
         match &result {
@@ -183,7 +191,7 @@ impl Sender {
             },
             // A node that refuses the token closes the connection, perhaps before it has a long body.
             // The caller repeats the write.
-            Err(error) if idempotency_key.is_some() && error.may_have_happened() => {
+            Err(error) if idempotency.is_some() && error.may_have_happened() => {
                 drop(self.token.refresh())
             }
             _ => {}
@@ -196,7 +204,7 @@ impl Sender {
         token: Option<&str>,
         endpoint: &str,
         request: HttpRequest<'_>,
-        idempotency_key: Option<&str>,
+        idempotency: Option<Idempotency<'_>>,
         wait: Wait,
     ) -> Result<Response<Body>, Error> {
         if self.is_past_deadline() {
@@ -210,8 +218,11 @@ impl Sender {
         if let Some(token) = token {
             built = built.header("authorization", format!("Bearer {token}"));
         }
-        if let Some(key) = idempotency_key {
+        if let Some(Idempotency { key, after }) = idempotency {
             built = built.header("idempotency-key", key);
+            if let Some(index) = after {
+                built = built.header("idempotency-after", index);
+            }
         }
         let sent = match request.body {
             // Without a length, ureq sends an empty chunk after the headers. A node that answers
@@ -394,8 +405,7 @@ impl<T: DeserializeOwned> Answer<T> {
         response: Response<Body>,
     ) -> Result<Self, Error> {
         let mut response = require_success(endpoint, response)?;
-        let index = response.headers().get("aspen-index");
-        let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+        let index = index_in(response.headers());
         let max_bytes = if request.target.starts_with(KV_PATH) {
             u64::MAX
         } else {

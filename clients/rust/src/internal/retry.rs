@@ -62,6 +62,7 @@ impl Failure {
             Cause::Refused {
                 status: 502..=504, ..
             } => Self::Unavailable,
+            _ if error.is_forgotten() => Self::Unavailable,
             Cause::NoAnswer(silences) => {
                 let any = |kind| silences.iter().any(|silence| silence.kind == kind);
                 if any(SilenceKind::Dropped) {

@@ -122,6 +122,7 @@ fn calls() -> Vec<Call> {
         Call::Condition,
         Call::ReadIndexWithVote(Some(VOTE)),
         Call::LastVote,
+        Call::WriteAfter(vec![(Request::Delete { key: "k".into() }, Some(7))]),
     ]
 }
 
@@ -208,6 +209,7 @@ fn results() -> Vec<WriteResult> {
         WriteResult::Unconfirmed,
         WriteResult::Locked("b".into()),
         WriteResult::Stalled("c".into()),
+        WriteResult::Forgotten,
     ]
 }
 
@@ -251,10 +253,11 @@ fn snapshot() -> SnapshotHead {
 
 /// The messages that each protocol version added. A change to one of these lines breaks every
 /// cluster during its upgrade. New messages go into the file of a new version.
-const KNOWN: [&str; 3] = [
+const KNOWN: [&str; 4] = [
     include_str!("../../../../tests/fixtures/messages/protocol-2.txt"),
     include_str!("../../../../tests/fixtures/messages/protocol-3.txt"),
     include_str!("../../../../tests/fixtures/messages/protocol-4.txt"),
+    include_str!("../../../../tests/fixtures/messages/protocol-5.txt"),
 ];
 
 #[test]

@@ -23,7 +23,8 @@ async fn serve(stream: DuplexStream, router: Router, turns: Turns) {
     let (access, _) = ListenerAccess::new(&serde_json::from_str(settings).unwrap()).unwrap();
     let guard = RequestGuard::new("127.0.0.1:0".parse().unwrap(), access);
     let timeouts = Timeouts::default();
-    drive(stream, router, Arc::new(guard), timeouts, turns, pending()).await;
+    let guard = Arc::new(guard);
+    drive(stream, None, router, guard, timeouts, turns, pending()).await;
 }
 
 /// Serves `client`, and returns its result.

@@ -31,7 +31,7 @@ use crate::http::routes::kv::{read, submit};
 use crate::raft::{AppliedWrite, Consistency, Node};
 
 /// How long a write makes new attempts while others come first: less than the timeouts of proxies.
-pub(super) const CONTENTION_TIME: Duration = Duration::from_secs(10);
+const CONTENTION_TIME: Duration = Duration::from_secs(10);
 
 /// A PUT or a DELETE.
 pub(super) struct RawWrite {
@@ -101,7 +101,8 @@ impl RawWrite {
                 return Ok(written);
             }
             if !written.replayed && began.elapsed() > CONTENTION_TIME {
-                return Err(contended());
+                let message = "other writes keep changing the key; nothing was done, try again";
+                return Err(ApiError::new(Code::Overloaded, message));
             }
             attempt += 1;
         }
@@ -164,11 +165,6 @@ impl RawWrite {
         ]);
         Some((name, xxh3_128(request.to_string().as_bytes())))
     }
-}
-
-pub(super) fn contended() -> ApiError {
-    let message = "other writes keep changing the key; nothing was done, try again";
-    ApiError::new(Code::Overloaded, message)
 }
 
 /// The entry for `change`, if the caller may make it and it is within the limits.
