@@ -4,7 +4,7 @@ use crate::Table;
 use crate::work::{DISK_BYTES, Work};
 
 /// The rows of the table: a measurement, and its label.
-const LINES: [(Work, &str); 10] = [
+const LINES: [(Work, &str); 9] = [
     (Work::Disk, "sequential write of 1 GiB"),
     (
         Work::Backup,
@@ -12,7 +12,6 @@ const LINES: [(Work, &str); 10] = [
     ),
     (Work::Scan, "scan of the source by redb 2.6.4"),
     (Work::Plain, "plain algorithm, copy"),
-    (Work::Copy, "our copy"),
     (Work::Verified, "our copy, completely verified"),
     (Work::Start, "whole start-up"),
     (Work::Limit, "limit: read the live pages, write, read back"),
@@ -30,7 +29,7 @@ impl Medians<'_> {
 }
 
 fn peak(table: &Table) -> f64 {
-    [Work::Copy, Work::Verified, Work::Start]
+    [Work::Verified, Work::Start]
         .iter()
         .filter_map(|work| table.get(work))
         .map(|measured| measured.peak_mib.most())
@@ -40,11 +39,10 @@ fn peak(table: &Table) -> f64 {
 /// Compares `work` with its reference. `None` if it has none, or if that was not measured.
 fn comparison(medians: &Medians<'_>, work: Work) -> Option<String> {
     let (ratio, what) = match work {
-        Work::Copy | Work::Start => (
+        Work::Verified | Work::Start => (
             medians.of(Work::Plain) / medians.of(work),
             "as fast as plain",
         ),
-        Work::Verified => (medians.of(work) / medians.of(Work::Copy), "the copy's time"),
         Work::Limit => (
             medians.of(Work::Start) / medians.of(work),
             "this is the whole start-up",
@@ -105,13 +103,12 @@ fn parts(table: &Table) {
 
 /// Prints one row for each source, to show how the times grow with the size of the source.
 pub(crate) fn growth(sources: &[(String, Table)]) {
-    println!("\n## Growth\n\n| source | copy | verified | start-up | peak memory | decision |");
-    println!("|---|---|---|---|---|---|");
+    println!("\n## Growth\n\n| source | verified copy | start-up | peak memory | decision |");
+    println!("|---|---|---|---|---|");
     for (about, table) in sources {
         let medians = Medians(table);
         println!(
-            "| {about} | {} | {} | {} | {:.0} MiB | {} |",
-            time(medians.of(Work::Copy)),
+            "| {about} | {} | {} | {:.0} MiB | {} |",
             time(medians.of(Work::Verified)),
             time(medians.of(Work::Start)),
             peak(table),

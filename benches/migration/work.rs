@@ -12,7 +12,7 @@ use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::convert::{Conversion, convert, survey};
-use aspen::migration::history::{Record, RunInfo, Verified};
+use aspen::migration::history::{Record, RunInfo};
 use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationOptions, prepare_keeping};
 use aspen::statefile::read_only_overlay::Overlay;
@@ -36,8 +36,6 @@ pub(crate) enum Work {
     Scan,
     /// The plain algorithm of the guide. Aspen's times are compared with it.
     Plain,
-    /// Aspen's copy without verification, timed until the target is durable.
-    Copy,
     /// Aspen's copy with full verification, timed until the target is durable.
     Verified,
     /// The whole start-up path of a node that finds legacy data.
@@ -46,9 +44,9 @@ pub(crate) enum Work {
     StartOnRedb,
     /// The work of `aspen-migrate --dry-run`.
     DryRun,
-    /// The work of `aspen-migrate --full-verify`, from redb to SQLite.
+    /// The work of `aspen-migrate`, from redb to SQLite.
     Forward,
-    /// The work of `aspen-migrate --full-verify`, from SQLite to redb.
+    /// The work of `aspen-migrate`, from SQLite to redb.
     Back,
     /// Reading the source's bytes in sequence.
     Read,
@@ -81,12 +79,11 @@ pub(crate) struct Sample {
 
 impl Work {
     /// The measurements of a round, in the order in which they run.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Disk,
         Self::Backup,
         Self::Scan,
         Self::Plain,
-        Self::Copy,
         Self::Verified,
         Self::Start,
         Self::Decide,
@@ -101,7 +98,6 @@ impl Work {
             Self::Backup => "backup",
             Self::Scan => "scan",
             Self::Plain => "plain",
-            Self::Copy => "copy",
             Self::Verified => "verified",
             Self::Start => "start",
             Self::StartOnRedb => "start-on-redb",
@@ -141,10 +137,9 @@ impl Work {
             Self::Backup => timed(|| back_up(source, &dir.join("backup")))?,
             Self::Scan => timed(|| scan(source, &mut |_, _| {}))?,
             Self::Plain => plain(source, &dir.join("plain.db"), &mut parts)?,
-            Self::Copy => copy(source, dir, Kind::Sqlite, Verified::None, &mut parts)?,
-            Self::Verified => copy(source, dir, Kind::Sqlite, Verified::Full, &mut parts)?,
-            Self::Forward => timed(|| copy(source, dir, Kind::Sqlite, Verified::Full, &mut parts))?,
-            Self::Back => timed(|| copy(source, dir, Kind::Redb, Verified::Full, &mut parts))?,
+            Self::Verified => copy(source, dir, Kind::Sqlite, &mut parts)?,
+            Self::Forward => timed(|| copy(source, dir, Kind::Sqlite, &mut parts))?,
+            Self::Back => timed(|| copy(source, dir, Kind::Redb, &mut parts))?,
             Self::DryRun => timed(|| dry_run(source, dir))?,
             Self::Read => timed(|| read_through(source))?,
             Self::Limit => crate::limit::measure(source, dir)?,
@@ -286,7 +281,6 @@ fn request<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Con
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
-        verify: Verified::None,
         extra_bytes: 0,
         files_to_retire: &[],
         run_info,
@@ -313,7 +307,6 @@ fn copy(
     source: &Path,
     dir: &Path,
     target_kind: Kind,
-    verify: Verified,
     parts: &mut BTreeMap<String, f64>,
 ) -> Result<f64> {
     aspen::fs::sqlite_vfs::install();
@@ -321,7 +314,6 @@ fn copy(
     let clock = Clock::default();
     let request = Conversion {
         target_kind,
-        verify,
         ..request(source, target, &run_info)
     };
     let converted = convert(&request, &clock.control())?;

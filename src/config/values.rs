@@ -103,11 +103,11 @@ choice! {
 }
 
 choice! {
-    /// How much of a migration's result is compared with its source.
+    /// The values of `migration.verify`. With either, every row of a copy is compared.
     Verify {
         /// Every row.
         Full = "full",
-        /// A sample spread over the whole key range.
+        /// The same as `Full`.
         Sample = "sample",
     }
 }

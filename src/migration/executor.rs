@@ -10,7 +10,7 @@ use super::convert::{
 };
 use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
-use super::history::{Record, RunInfo, Verified};
+use super::history::{Record, RunInfo};
 use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::legacy::{clear_ttls, file_names};
 use super::original_file::Original;
@@ -20,7 +20,7 @@ use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
 use crate::config::rewrite::records_migration;
-use crate::config::settings::{Backend, Verify};
+use crate::config::settings::Backend;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -210,7 +210,7 @@ impl<'a> Executor<'a> {
         &mut self,
         converted: &Converted,
     ) -> Result<Control<'a>, MigrationError> {
-        converted.require_verified_with_backup()?;
+        converted.require_backup()?;
         let mut control = self.control.clone();
         if self.log.is_some() {
             // A changed source would prevent the second rename, so it must also prevent the first.
@@ -359,10 +359,6 @@ impl ConversionFiles {
             target_kind: self.target_kind,
             for_legacy: false,
             backup: Some(options.backup),
-            verify: match options.verify {
-                Verify::Full => Verified::Full,
-                Verify::Sample => Verified::Sample,
-            },
             extra_bytes: self.extra_bytes,
             files_to_retire: &self.to_retire,
             run_info: info,
@@ -393,7 +389,6 @@ fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::config::settings::BackupKind;
     use crate::migration::convert::convert;
     use crate::migration::progress::{Observer, Phase};
     use crate::statefile::reader::tests::some_leaves;
@@ -406,34 +401,28 @@ mod tests {
     }
 
     #[test]
-    fn a_start_publishes_only_a_verified_copy_of_a_source_with_a_backup() {
-        for (verify, backup, reason) in [
-            (Verified::None, Some(BackupKind::Copy), "was not verified"),
-            (Verified::Full, None, "has no backup"),
-        ] {
-            let scratch = tempfile::tempdir().unwrap();
-            let dir = DataDir::new(scratch.path());
-            some_leaves(&dir.redb());
-            let before = common::contents(scratch.path());
-            let options = MigrationOptions::new("a test");
-            let control = Control::new(&Silent);
-            let mut executor = Executor::new(&dir, &options, &control);
-            let files = ConversionFiles::new(&dir, &dir.redb(), Kind::Sqlite);
-            let request = Conversion {
-                verify,
-                backup,
-                ..files.request(&options, &executor.info)
-            };
-            let converted = convert(&request, &control).unwrap();
+    fn a_start_publishes_only_a_copy_of_a_source_with_a_backup() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(scratch.path());
+        some_leaves(&dir.redb());
+        let before = common::contents(scratch.path());
+        let options = MigrationOptions::new("a test");
+        let control = Control::new(&Silent);
+        let mut executor = Executor::new(&dir, &options, &control);
+        let files = ConversionFiles::new(&dir, &dir.redb(), Kind::Sqlite);
+        let request = Conversion {
+            backup: None,
+            ..files.request(&options, &executor.info)
+        };
+        let converted = convert(&request, &control).unwrap();
 
-            let error = executor
-                .check_copy_and_take_over_log(&converted)
-                .err()
-                .unwrap();
-            drop(converted);
-            let cause = std::error::Error::source(&error).unwrap().to_string();
-            assert!(cause.contains(reason), "{cause}");
-            assert_eq!(common::contents(scratch.path()), before);
-        }
+        let error = executor
+            .check_copy_and_take_over_log(&converted)
+            .err()
+            .unwrap();
+        drop(converted);
+        let cause = std::error::Error::source(&error).unwrap().to_string();
+        assert!(cause.contains("has no backup"), "{cause}");
+        assert_eq!(common::contents(scratch.path()), before);
     }
 }

@@ -16,8 +16,8 @@ use crate::fs::names::DataDir;
 /// than the longest line.
 const HISTORY_TAIL_BYTES: u64 = 256 << 10;
 
-/// How thoroughly a copy is compared with its source: in a `Conversion` that is the request, and in a
-/// [`Record`] the result. The setting `Verify` chooses one of these, but never `None`.
+/// How much of a copy was compared with its source. This release compares every row, so only the
+/// records of earlier releases and of dry runs say otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verified {
@@ -211,8 +211,8 @@ pub(super) fn contains(history: &Path, record: &Record) -> bool {
     read_tail(history).is_ok_and(|tail| is_in(&tail, record))
 }
 
-/// The last entry in the newest backup that a migration has left in `dir`.
-pub(crate) fn last_entry_in_backup(dir: &DataDir) -> Option<u64> {
+/// The newest backup that a migration has left in `dir`: its last entry, and its path.
+pub(super) fn last_backup(dir: &DataDir) -> Option<(u64, PathBuf)> {
     let tail = read_tail(&dir.history()).ok()?;
     let mut records = tail
         .lines()
@@ -221,7 +221,7 @@ pub(crate) fn last_entry_in_backup(dir: &DataDir) -> Option<u64> {
     records.find_map(|record| {
         // The directory may have moved since.
         let backup = dir.path().join(record.backup?.file_name()?);
-        durable::exists(&backup).then_some(record.last_applied?.index)
+        durable::exists(&backup).then_some((record.last_applied?.index, backup))
     })
 }
 

@@ -77,7 +77,7 @@ pub struct MigrationOptions {
     pub backup: BackupKind,
     /// How many backups are kept, at least.
     pub keep_backups: u32,
-    /// How the copy is verified.
+    /// Has no effect: every copy is compared in full.
     pub verify: Verify,
     /// The configuration file to rewrite, if one was read that names this data.
     pub config_file: Option<PathBuf>,

@@ -137,7 +137,7 @@ pub enum MigrationEvent<'a> {
         /// Why the rows are not read in file order.
         why: &'a Unsortable,
     },
-    /// Verification begins (`true`) or is skipped (`false`).
+    /// Verification begins. It is never skipped, so the value is always `true`.
     Verifying(bool),
     /// A part of the copy matches the source.
     PartVerified(VerifiedPart),

@@ -13,9 +13,8 @@ use crate::input::standard_stream;
 /// Stop the node first. A redb source is converted to SQLite, and a SQLite source to redb. The
 /// source is never changed.
 ///
-/// A SQLite copy is always compared with every row of the source, and --verify and --full-verify
-/// decide only what is reported. A redb copy is verified only with one of them. The target appears
-/// only once it is complete and has passed its verification.
+/// The copy is always compared with every row of the source. The target appears only once it is
+/// complete and has passed that verification.
 ///
 /// The target is for this release. To go back to the legacy release, add --for-legacy.
 #[derive(Debug, Parser)]
@@ -27,15 +26,15 @@ pub struct MigrateArguments {
     /// Path to the target database, which must not exist
     #[arg(long, value_name = "PATH", value_parser = visible_path().try_map(standard_stream::refuse))]
     pub target: PathBuf,
-    /// Verify and report the counts, the metadata, and a sample of the keys
+    /// Report the verification in the words of the legacy tool. All rows are compared in any case
     #[arg(long)]
     pub verify: bool,
-    /// Verify every key, and report the checksum of all data (implies --verify)
+    /// Report that every key was verified, and the checksum of all data. This is the default
     #[arg(long)]
     pub full_verify: bool,
     /// Write a state machine for the legacy release, and a Raft log in the same directory. Name the
     /// target state-machine.db to get SQLite, which is the safer legacy backend. Any other name
-    /// gives redb (implies --full-verify)
+    /// gives redb
     #[arg(long)]
     pub for_legacy: bool,
     /// Check the source and the disk space, and write nothing
@@ -51,15 +50,15 @@ pub struct MigrateArguments {
 
 const EXAMPLES: &str = "\
 Examples:
-  Migrate a stopped node to SQLite, verifying everything:
+  Migrate a stopped node to SQLite:
     aspen-migrate --source /var/lib/aspen/state-machine.redb \\
-                  --target /var/lib/aspen/state-machine.db --full-verify
+                  --target /var/lib/aspen/state-machine.db
 
   See whether it would work:
     aspen-migrate --source state-machine.redb --target state-machine.db --dry-run
 
   Go back to redb, keeping what was written since:
-    aspen-migrate --source state-machine.db --target state-machine.redb --full-verify
+    aspen-migrate --source state-machine.db --target state-machine.redb
 
   Go back to the legacy release, keeping what was written since:
     mkdir /var/lib/aspen-legacy

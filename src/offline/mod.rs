@@ -26,7 +26,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, IfExists, convert_with, preflight, survey_at};
-use crate::migration::history::{Record, RunInfo, Verified};
+use crate::migration::history::{Record, RunInfo};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::planner::messages::report;
@@ -156,13 +156,6 @@ fn convert_files(
         backup: None,
         extra_bytes: 0,
         files_to_retire: &files_to_retire,
-        verify: if arguments.full_verify || arguments.for_legacy {
-            Verified::Full
-        } else if arguments.verify {
-            Verified::Sample
-        } else {
-            Verified::None
-        },
         run_info: &run_info,
     };
     let _locks = match arguments.dry_run {

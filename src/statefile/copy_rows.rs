@@ -20,7 +20,7 @@ use crate::os::{threads, throttle};
 const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of full batches that wait for the writer.
 const MAX_WAITING_BATCHES: usize = 4;
-/// Maximum number of keys that a sampled verification compares (the guide's number).
+/// Maximum number of rows in the sample (the guide's number).
 pub const SAMPLE_KEYS: u64 = 100;
 
 /// What a batch holds.
@@ -128,19 +128,19 @@ pub struct ReadSummary {
     pub keys_digest: RowsDigest,
     /// The digest of all idempotent writes.
     pub idempotency_digest: RowsDigest,
-    /// Keys spread evenly over the key range, at most [`SAMPLE_KEYS`], each with its number in key
-    /// order, from 1.
-    pub sample: Vec<(u64, String)>,
+    /// At most [`SAMPLE_KEYS`] rows, spread evenly over the key range.
+    pub sample: Vec<SampledRow>,
 }
 
-/// A row that a sampled verification compares.
+/// A row that the verification looks up by its key, as a node would, besides comparing all rows in a scan.
+#[derive(Debug)]
 pub struct SampledRow {
     /// Its number in key order, from 1.
     pub number: u64,
     /// Its key.
     pub key: String,
-    /// The value that a lookup of the key finds in the source; `None` if it finds no such key.
-    pub value: Option<String>,
+    /// The hash of the key and the value, which may be too large to keep.
+    pub(crate) hash: RowSum,
 }
 
 /// Streams all rows of `source` into `write`, and returns a summary of what was read. `rows` is the
@@ -239,7 +239,7 @@ pub(crate) struct RowSender<'a> {
     pairs: Digester,
     keys: Digester,
     idempotency: Digester,
-    sample: Vec<(u64, String)>,
+    sample: Vec<SampledRow>,
     sums: Sums,
     /// Whether the scan was told to end.
     has_ended: bool,
@@ -253,15 +253,17 @@ impl RowSender<'_> {
 
     /// Adds the next row in key order. May fail once the writer has ended or a stop is requested.
     pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
+        let hash = RowSum::pair(key, value);
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
         if sampled < wanted && self.done * wanted >= sampled.saturating_mul(self.rows) {
-            self.sample.push((self.done + 1, key.to_owned()));
+            let (number, key) = (self.done + 1, key.to_owned());
+            self.sample.push(SampledRow { number, key, hash });
         }
         self.batch.push(key.as_bytes(), value.as_bytes());
         self.key_batch.push(key.as_bytes(), b"");
         self.keys.drain_if_full(&mut self.key_batch);
         self.done += 1;
-        self.sums.pairs += RowSum::pair(key, value);
+        self.sums.pairs += hash;
         #[cfg(debug_assertions)]
         test_delay(self.done, self.rows, self.control);
         self.send_if_full()
@@ -361,7 +363,7 @@ mod tests {
             Ok(())
         };
         let ((), read) = stream_rows(scan, rows, &control, take).unwrap();
-        read.sample.into_iter().map(|(number, _)| number).collect()
+        read.sample.into_iter().map(|row| row.number).collect()
     }
 
     #[test]

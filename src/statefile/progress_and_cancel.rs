@@ -10,10 +10,10 @@ use crate::format::digest::RowsDigest;
 pub enum VerifiedPart {
     /// The number of rows.
     Count(u64),
-    /// The keys and values: all rows, or a sample.
+    /// All keys and values.
     Rows {
-        /// The size of the sample; `None` if all rows were compared.
-        sampled: Option<u64>,
+        /// How many of the rows were also looked up by their keys.
+        sampled: u64,
         /// The total number of rows.
         of: u64,
     },

@@ -87,7 +87,7 @@ pub(crate) fn write(
         read: &read,
         metadata,
     };
-    Ok(copy.verify(expected, None, &control)?)
+    Ok(copy.verify(expected, &control)?)
 }
 
 /// Opens a database with an exclusive lock and without syncs. Use it only for a file that has no

@@ -23,4 +23,5 @@ mod operators_file;
 mod planted_links;
 mod raft_log;
 mod recorded;
+mod redb_copies;
 mod rollback;

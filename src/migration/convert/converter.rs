@@ -15,14 +15,13 @@ use crate::format::Kind;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
-use crate::migration::history::{self, Record, Seconds, Verified};
+use crate::migration::history::{self, Record, Seconds};
 use crate::migration::original_file::Original;
 use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
 use crate::os::threads::{self, SetOnDrop};
-use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
-use crate::statefile::progress_and_cancel::{CopyObserver, VerifiedPart};
+use crate::statefile::copy_rows::{self, ReadSummary};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
 use crate::statefile::writer::sqlite::{Purpose, Unverified};
 use crate::statefile::writer::{self, Expected, TargetError};
@@ -52,8 +51,7 @@ pub(crate) struct UnverifiedCopy {
     copy: WrittenCopy,
 }
 
-/// A SQLite copy that was compared in full, or a redb copy that was compared as the request asks, which
-/// may be not at all.
+/// A copy that was compared with its source in full.
 pub(crate) struct AcceptedCopy(WrittenCopy);
 
 impl<'a> Converter<'a> {
@@ -176,20 +174,13 @@ impl<'a> Converter<'a> {
         let UnverifiedCopy { sqlite, copy } = copy;
         let request = self.request;
         let observer = self.control.observer;
-        let is_requested = request.verify != Verified::None;
         durable::test_pause_point("verify", &copy.temporary.path);
         let started = Instant::now();
         observer.work(Phase::Verify, 0, copy.read.rows_digest.rows);
-        observer.event(&MigrationEvent::Verifying(is_requested));
+        observer.event(&MigrationEvent::Verifying(true));
 
-        let sample = match request.verify {
-            Verified::Sample => Some(sample_of(&self.source, &copy.read.sample)?),
-            _ => None,
-        };
-        compare(request, &copy, sqlite, sample.as_deref(), self.control)?;
-        if is_requested {
-            observer.event(&MigrationEvent::Finished(Phase::Verify));
-        }
+        compare(request, &copy, sqlite, self.control)?;
+        observer.event(&MigrationEvent::Finished(Phase::Verify));
         copy.temporary.lock_and_check_name()?;
         self.source.require_unchanged()?;
         self.seconds.verify = started.elapsed().as_secs_f64();
@@ -309,62 +300,27 @@ pub(super) fn write_copy(
     }
 }
 
-/// Compares the copy with the data that was read. A SQLite copy is always compared in full, and the request
-/// decides only what is reported. A redb copy is compared as requested; for the legacy release, never by a
-/// `sample`.
+/// Compares all of the copy with the data that was read.
 fn compare(
     request: &Conversion<'_>,
     copy: &WrittenCopy,
     sqlite: Option<Unverified>,
-    sample: Option<&[SampledRow]>,
     control: &Control<'_>,
 ) -> Result<(), TargetError> {
     let path = &copy.temporary.path;
     let file = &copy.temporary.file;
-    let mut control = control.copy_control();
-    let only_progress = OnlyProgress(control.observer);
-    if request.verify == Verified::None {
-        control.observer = &only_progress;
-    }
+    let control = control.copy_control();
     let expected = Expected {
         read: &copy.read,
         metadata: &copy.metadata,
     };
     match sqlite {
-        None if request.verify == Verified::None => Ok(()),
         sqlite if request.for_legacy => {
             writer::for_legacy::verify(sqlite, path, file, expected, &control)
         }
-        Some(sqlite) => sqlite.verify(expected, sample, &control),
-        None => writer::redb::verify(path, file, expected, sample, &control),
+        Some(sqlite) => sqlite.verify(expected, &control),
+        None => writer::redb::verify(path, file, expected, &control),
     }
-}
-
-/// Hides the results of a verification that was not requested.
-struct OnlyProgress<'a>(&'a dyn CopyObserver);
-
-impl CopyObserver for OnlyProgress<'_> {
-    fn copying(&self, done: u64, total: u64) {
-        self.0.copying(done, total);
-    }
-
-    fn verifying(&self, done: u64, total: u64) {
-        self.0.verifying(done, total);
-    }
-
-    fn verified(&self, _: VerifiedPart) {}
-}
-
-/// The sampled keys with the values that the source has for them now.
-fn sample_of(source: &Source, keys: &[(u64, String)]) -> Result<Vec<SampledRow>, SourceError> {
-    let rows = keys.iter().map(|(number, key)| {
-        Ok(SampledRow {
-            number: *number,
-            key: key.clone(),
-            value: source.get(key)?,
-        })
-    });
-    rows.collect()
 }
 
 fn store_record(path: &Path, record: &Record) -> Result<(), MigrationError> {

@@ -51,9 +51,6 @@ pub struct Conversion<'a> {
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
-    /// How a redb copy is verified, and what is reported and recorded. A SQLite copy is always compared in
-    /// full.
-    pub verify: Verified,
     /// Bytes that will be written in addition to the backup and the copy.
     pub extra_bytes: u64,
     /// Files that are renamed, removed or replaced once the copy is published.
@@ -106,7 +103,7 @@ impl<'a> Conversion<'a> {
             checksum: read.rows_digest.to_string(),
             idempotency_keys: Some(read.idempotency_digest.rows).filter(|rows| *rows > 0),
             expiring_keys: Some(metadata.expiries.len() as u64).filter(|keys| *keys > 0),
-            verified: self.verify,
+            verified: Verified::Full,
             last_applied: metadata.last_applied,
             seconds,
         }
@@ -163,22 +160,16 @@ impl Converted {
         handle.map_err(SourceError::read(&temporary.path))
     }
 
-    /// The conditions for a start's commit point, after which the source is retired. Only a bug can
-    /// break them.
-    pub(super) fn require_verified_with_backup(&self) -> Result<(), MigrationError> {
-        if self.record.verified == Verified::None {
-            return Err(self.cannot_publish("the copy was not verified"));
+    /// The condition for a start's commit point, after which the source is retired. Only a bug can
+    /// break it.
+    pub(super) fn require_backup(&self) -> Result<(), MigrationError> {
+        if self.unpublished.backup.is_some() {
+            return Ok(());
         }
-        if self.unpublished.backup.is_none() {
-            return Err(self.cannot_publish("the source has no backup"));
-        }
-        Ok(())
-    }
-
-    fn cannot_publish(&self, reason: &str) -> MigrationError {
-        let reason = format!("{reason}. The source is unchanged. This is a bug: please report it");
+        let reason =
+            "the source has no backup. The source is unchanged. This is a bug: please report it";
         let copy = &self.unpublished.temporary.path;
-        DurableError::new("publish", copy, std::io::Error::other(reason)).into()
+        Err(DurableError::new("publish", copy, std::io::Error::other(reason)).into())
     }
 
     /// The source's file.

@@ -32,7 +32,6 @@ fn to_sqlite<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> C
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
-        verify: Verified::Full,
         extra_bytes: 0,
         files_to_retire: &[],
         run_info,
@@ -200,10 +199,7 @@ fn the_copy_reports_a_corrupt_leaf_as_the_check_does() {
     let leaves = some_leaves(&path);
     let intact = std::fs::read(&path).unwrap();
     let run_info = RunInfo::now("a test");
-    let request = Conversion {
-        verify: Verified::None,
-        ..to_sqlite(&path, &target, &run_info)
-    };
+    let request = to_sqlite(&path, &target, &run_info);
     let observer = Listener::default();
     let control = Control::new(&observer);
     for (at, _) in leaves.into_iter().step_by(23) {

@@ -19,12 +19,13 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
-use crate::migration::history::{RunInfo, Verified};
+use crate::migration::history::RunInfo;
 use crate::migration::planner::raft_log::stored_log::after;
 use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
 use crate::raft::corruption::state;
 use crate::statefile::reader::{FileRole, Source};
+use crate::storage;
 use crate::storage::log::Log;
 use crate::telemetry::Chain;
 
@@ -49,6 +50,7 @@ pub(crate) struct Rebuild {
 impl Rebuild {
     pub(crate) fn run(&self, control: &Control<'_>) -> Result<(), RebuildError> {
         let _lock = LockedDir::take(self.dir.clone(), "aspenctl")?;
+        storage::require_unused(&self.dir.sqlite()).map_err(Box::new)?;
         // The node may have purged its log since the plan was made.
         let stored = RepairLog::read(&self.dir)?;
         if let Some(salvage) = &self.salvage {
@@ -151,7 +153,6 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
         target_kind: if is_sqlite { Kind::Sqlite } else { Kind::Redb },
         for_legacy: false,
         backup: None,
-        verify: Verified::Full,
         extra_bytes: 0,
         files_to_retire: &corrupt,
         run_info: &RunInfo::now(PROGRAM),

@@ -135,10 +135,8 @@ impl LiveWorker {
         let copy = match published {
             Some(copy) => copy,
             None if is_retry => {
-                // The advice may have been to change these.
-                let now = self.configuration.current_migration();
-                options.backup = now.backup;
-                options.verify = now.verify;
+                // The advice may have been to change this setting.
+                options.backup = self.configuration.current_migration().backup;
                 published.insert(live::convert_again(
                     &self.locked,
                     &options,

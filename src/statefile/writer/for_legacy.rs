@@ -67,7 +67,7 @@ pub(crate) fn verify(
         metadata: &legacy_part(source.metadata),
     };
     match sqlite {
-        Some(copy) => copy.verify(expected, None, control),
+        Some(copy) => copy.verify(expected, control),
         None => redb_v2::verify(path, file, expected, control),
     }
 }

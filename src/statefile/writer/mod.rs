@@ -18,7 +18,7 @@ pub use self::error::TargetError;
 use super::copy_rows::{ReadSummary, SampledRow};
 use super::progress_and_cancel::{CopyControl, VerifiedPart};
 use super::reader::Metadata;
-use crate::format::checksum::CHECKSUM;
+use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::digest::RowsDigest;
 use crate::format::expiry::Expiries;
 use crate::format::redb::tables;
@@ -55,11 +55,25 @@ impl Expected<'_> {
         Ok(())
     }
 
-    /// Reports that the rows match: all of them, or only those of `sample`. The caller has already
-    /// compared the number of rows.
-    fn report_rows(&self, sample: Option<&[SampledRow]>, control: &CopyControl<'_>) {
+    /// Compares the sampled rows with the values that `get` finds in the copy. Unlike a digest, a
+    /// mismatch here names a key.
+    fn compare_sample(
+        &self,
+        get: impl Fn(&str) -> Result<Option<String>, TargetError>,
+    ) -> Result<(), TargetError> {
+        for SampledRow { number, key, hash } in &self.read.sample {
+            if get(key)?.map(|value| RowSum::pair(key, &value)) != Some(*hash) {
+                let (number, key) = (*number, key.clone());
+                return Err(TargetError::Value { number, key });
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports that all rows match. The caller has compared them.
+    fn report_rows(&self, control: &CopyControl<'_>) {
         control.observer.verified(VerifiedPart::Rows {
-            sampled: sample.map(|sample| sample.len() as u64),
+            sampled: self.read.sample.len() as u64,
             of: self.read.rows_digest.rows,
         });
     }
@@ -79,20 +93,6 @@ impl Expected<'_> {
         }
         Ok(())
     }
-}
-
-/// Compares the sampled rows with the values that `get` finds in the copy.
-fn compare_sample(
-    sample: &[SampledRow],
-    get: impl Fn(&str) -> Result<Option<String>, TargetError>,
-) -> Result<(), TargetError> {
-    for SampledRow { number, key, value } in sample {
-        if get(key)? != *value {
-            let (number, key) = (*number, key.clone());
-            return Err(TargetError::Value { number, key });
-        }
-    }
-    Ok(())
 }
 
 /// Compares metadata; the error names the first record that differs, or that one side lacks. A

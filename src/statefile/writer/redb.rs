@@ -1,6 +1,6 @@
 //! Making a redb copy in the current file format (v3), and verifying it. This is used for a
 //! rollback from SQLite and for an upgrade from format v2. The redb backend also makes such a copy
-//! when it installs a snapshot.
+//! when it installs a snapshot, and for a compaction.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,13 +11,13 @@ use redb::{
     TableDefinition,
 };
 
-use super::{Expected, Records, TargetError, compare_records, compare_sample};
+use super::{Expected, Records, TargetError, compare_records};
 use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::digest::Digester;
 use crate::format::expiry::Expiries;
 use crate::format::idempotency;
 use crate::format::redb::tables;
-use crate::statefile::copy_rows::{Feed, SampledRow};
+use crate::statefile::copy_rows::Feed;
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
 use crate::statefile::redb_expiry;
@@ -107,13 +107,11 @@ fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::E
     Ok(write.commit()?)
 }
 
-/// Verifies redb's own checksums, the rows and the metadata. With a `sample`, only those rows are
-/// compared; without one, the digest of all rows is compared.
+/// Verifies redb's own checksums, and compares all rows and the metadata with `expected`.
 pub(crate) fn verify(
     path: &Path,
     file: &File,
     expected: Expected<'_>,
-    sample: Option<&[SampledRow]>,
     control: &CopyControl<'_>,
 ) -> Result<(), TargetError> {
     let database = open_checked(path, file)?;
@@ -121,18 +119,14 @@ pub(crate) fn verify(
         Ok(database.begin_read()?.open_table(KV)?.len()?)
     })?;
     expected.compare_count(rows, control)?;
-    match sample {
-        Some(sample) => {
-            compare_sample(sample, |key| {
-                with_context("read", path, || {
-                    let table = database.begin_read()?.open_table(KV)?;
-                    Ok(table.get(key)?.map(|value| value.value().to_owned()))
-                })
-            })?;
-        }
-        None => expected.compare_rows(read_back(path, &database, rows, control)?)?,
-    }
-    expected.report_rows(sample, control);
+    expected.compare_sample(|key| {
+        with_context("read", path, || {
+            let table = database.begin_read()?.open_table(KV)?;
+            Ok(table.get(key)?.map(|value| value.value().to_owned()))
+        })
+    })?;
+    expected.compare_rows(read_back(path, &database, rows, control)?)?;
+    expected.report_rows(control);
     let found = with_context("read the metadata of", path, || {
         read_records(&database.begin_read()?, META)
     })?;
@@ -143,15 +137,12 @@ pub(crate) fn verify(
     expected.compare_expiries(&expiries)?;
     verify_idempotency(&database, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
-    if sample.is_none() {
-        control
-            .observer
-            .verified(VerifiedPart::Digest(expected.read.rows_digest));
-    }
+    let digest = expected.read.rows_digest;
+    control.observer.verified(VerifiedPart::Digest(digest));
     Ok(())
 }
 
-/// Verifies all idempotent writes, even if the rows are only sampled: their number is bounded.
+/// Compares all idempotent writes, and checks that each can be found by its key.
 fn verify_idempotency(
     database: &Database,
     path: &Path,

@@ -24,16 +24,20 @@ macro_rules! functions {
         pub(super) const RAFT_META: $redb::TableDefinition<'_, &str, &[u8]> =
             $redb::TableDefinition::new($crate::format::redb::tables::RAFT_META);
 
-        /// Runs `work`, and adds `operation` and `path` to its redb error.
+        /// Runs `work`, and adds `operation` and `path` to its redb error. A copy that redb finds corrupt
+        /// is [`TargetError::Damaged`].
         pub(super) fn with_context<T>(
             operation: &'static str,
             path: &Path,
             work: impl FnOnce() -> Result<T, $redb::Error>,
         ) -> Result<T, TargetError> {
-            work().map_err(|error| TargetError::Redb {
-                operation,
-                path: path.to_owned(),
-                source: Box::new($newest(error)),
+            work().map_err(|error| match $newest(error) {
+                ::redb::Error::Corrupted(defect) => TargetError::corrupt(path, defect),
+                source => TargetError::Redb {
+                    operation,
+                    path: path.to_owned(),
+                    source: Box::new(source),
+                },
             })
         }
 

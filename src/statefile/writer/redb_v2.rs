@@ -79,7 +79,7 @@ pub(crate) fn verify(
     let found = read_back(path, &database, wanted.rows, control)?;
     expected.compare_count(found.rows, control)?;
     expected.compare_rows(found)?;
-    expected.report_rows(None, control);
+    expected.report_rows(control);
     let records = with_context("read the metadata of", path, || {
         read_records(&database.begin_read()?, META)
     })?;

@@ -51,8 +51,8 @@ fn pair(n: u64) -> (String, String) {
 fn sample() -> [SampledRow; 3] {
     [1, SAMPLED, PAIRS].map(|number| {
         let (key, value) = pair(number);
-        let value = Some(value);
-        SampledRow { number, key, value }
+        let hash = RowSum::pair(&key, &value);
+        SampledRow { number, key, hash }
     })
 }
 
@@ -127,27 +127,38 @@ impl WrittenCopy {
         }
     }
 
-    /// All of it, and with a sample.
+    /// Verifies without a sample, as for a snapshot, and with one.
+    fn verify(
+        &self,
+        verify: impl Fn(Expected<'_>) -> Result<(), TargetError>,
+    ) -> [Result<(), TargetError>; 2] {
+        [Vec::new(), sample().into()].map(|sample| {
+            let read = &ReadSummary {
+                sample,
+                ..self.read
+            };
+            verify(Expected {
+                read,
+                ..self.expected()
+            })
+        })
+    }
+
     fn verify_sqlite(&self) -> [Result<(), TargetError>; 2] {
-        let sample = sample();
         let pairs = (1..=PAIRS).map(pair);
         let pair_sum = pairs.fold(RowSum::default(), |sum, (key, value)| {
             sum + RowSum::pair(&key, &value)
         });
-        [None, Some(&sample[..])].map(|sample| {
+        self.verify(|expected| {
             // A verification that fails empties its file.
             let path = self.path.with_file_name("verified");
             std::fs::copy(&self.path, &path).unwrap();
-            Unverified::of_sorted_rows(&path, pair_sum).verify(self.expected(), sample, &control())
+            Unverified::of_sorted_rows(&path, pair_sum).verify(expected, &control())
         })
     }
 
     fn verify_redb(&self) -> [Result<(), TargetError>; 2] {
-        let sample = sample();
-        [None, Some(&sample[..])].map(|sample| {
-            let (file, expected) = (&self.file, self.expected());
-            redb::verify(&self.path, file, expected, sample, &control())
-        })
+        self.verify(|expected| redb::verify(&self.path, &self.file, expected, &control()))
     }
 
     /// Changes a SQLite copy as a client may.
@@ -224,7 +235,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
 #[test]
 fn any_change_in_a_sqlite_copy_is_detected() {
     use Found::{Corruption, Count, Digest, Metadata, Nothing, Value};
-    // The change, then what a complete verification and one with a sample find.
+    // The change, then what a verification finds without a sample, and with one.
     let changes = [
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-050'", [Digest, Value]),
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-051'", [Digest; 2]),
@@ -316,7 +327,7 @@ fn any_change_in_a_redb_copy_is_detected() {
         ),
         (
             |pairs, _| drop(pairs.insert("key-051", "other").unwrap()),
-            [Digest, Nothing],
+            [Digest; 2],
         ),
         (
             |pairs, _| {

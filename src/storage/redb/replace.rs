@@ -3,6 +3,7 @@
 //! The new file is opened before it gets its final name, so that the backend has an open database
 //! after the rename, which is the commit point.
 
+use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -20,9 +21,10 @@ use crate::format::raft_metadata::LogId;
 use crate::format::redb::tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
+use crate::statefile::copy_rows::{self, ReadSummary};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
-use crate::statefile::{copy_rows, writer};
+use crate::statefile::writer::{self, Expected};
 use crate::storage::backend::ReadSnapshot as _;
 use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
@@ -56,8 +58,8 @@ impl RedbBackend {
             writer::redb::build(&temporary, &file, feed, &metadata, &self.stop)
         });
         drop(source);
-        let installed = built.map_err(StorageError::from).and_then(|_| {
-            durable::fsync(&file, &temporary)?;
+        let installed = built.map_err(StorageError::from).and_then(|((), read)| {
+            self.verify_and_sync(&temporary, &file, &read, &metadata)?;
             let new = open(&temporary, check_and_open::open)?;
             self.replace_with(&temporary, new, |_, _| Ok(Applied::from(&metadata)))
         });
@@ -106,7 +108,7 @@ impl RedbBackend {
         let _blocks_install = self.snapshots.read();
         let (view, metadata) = self.view_for_copy(to)?;
         let file = durable::open_to_write(to).map_err(|source| StorageError::file(to, source))?;
-        copy_rows::stream_rows(
+        let ((), read) = copy_rows::stream_rows(
             |sender| view.send_rows(&metadata, sender),
             0,
             &CopyControl::unwatched(&self.stop),
@@ -116,8 +118,22 @@ impl RedbBackend {
         if self.stop.load(Ordering::Relaxed) {
             return Err(StorageError::Closed);
         }
-        durable::fsync(&file, to)?;
+        self.verify_and_sync(to, &file, &read, &metadata)?;
         Ok(Applied::from(&metadata))
+    }
+
+    /// Compares the new `file` with the rows that were `read` for it, and makes it durable.
+    fn verify_and_sync(
+        &self,
+        path: &Path,
+        file: &File,
+        read: &ReadSummary,
+        metadata: &Metadata,
+    ) -> Result<(), StorageError> {
+        durable::test_pause_point("verify", path);
+        let control = CopyControl::unwatched(&self.stop);
+        writer::redb::verify(path, file, Expected { read, metadata }, &control)?;
+        Ok(durable::fsync(file, path)?)
     }
 
     /// One view of all data, with its metadata. Fails if a copy of it would not fit into `to`.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
-use aspen::migration::history::{RunInfo, Verified};
+use aspen::migration::history::RunInfo;
 use aspen::migration::progress::{Control, NoObserver};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -305,7 +305,6 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
-        verify: Verified::Full,
         extra_bytes: 0,
         files_to_retire: &[],
         run_info: &RunInfo::now("a test"),

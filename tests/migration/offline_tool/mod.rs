@@ -47,7 +47,7 @@ Next steps:
   3. Restart the Aspen node
 ";
 
-/// The lines of a verification, with `--verify`, with `--full-verify`, and without.
+/// The lines of a verification, with `--verify` alone, and otherwise.
 const SAMPLED: &str = "\
 [6/6] Verifying migration integrity...
       Count verification: 1234 keys
@@ -63,7 +63,6 @@ const FULL: &str = "\
       Checksum verification: passed (CHECKSUM)
       Verification passed!
 ";
-const SKIPPED: &str = "[6/6] Skipping verification (use --verify to enable)\n";
 /// xxh3-128 of the fixture's rows, as another implementation computes it.
 const CHECKSUM: &str = "db690165b7ecae32f24a26430839e360";
 

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SKIPPED, SQLITE};
+use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE};
 use super::{legacy_node, plain_rows, rows_of, run, tool};
 use common::paths::migrate_program;
 use common::{contents, migrate, read};
@@ -19,20 +19,9 @@ fn the_output_is_the_guides_line_for_line() {
 }
 
 #[test]
-fn without_verify_the_output_says_how_to_verify() {
-    let work = legacy_node();
-    let skipped = run(&mut tool(&work, REDB, SQLITE));
-    let expected = GUIDE
-        .replace(SAMPLED, SKIPPED)
-        .replace("Verified:       true", "Verified:       false");
-    assert_eq!((skipped.code, skipped.out), (0, expected));
-    assert_eq!(rows_of(&work.join(SQLITE)), plain_rows());
-}
-
-#[test]
-fn full_verify_needs_no_verify_and_prints_all_keys_and_the_checksum() {
+fn without_a_flag_and_with_full_verify_the_output_has_all_keys_and_the_checksum() {
     let expected = GUIDE.replace(SAMPLED, &FULL.replace("CHECKSUM", CHECKSUM));
-    for options in [["--full-verify"].as_slice(), &["--verify", "--full-verify"]] {
+    for options in [&[][..], &["--full-verify"], &["--verify", "--full-verify"]] {
         let work = legacy_node();
         let full = run(tool(&work, REDB, SQLITE).args(options));
         assert_eq!((full.code, full.out.as_str()), (0, expected.as_str()));
@@ -44,7 +33,7 @@ fn a_conversion_to_redb_prints_the_same_steps_with_the_backends_exchanged() {
     let work = legacy_node();
     run(&mut tool(&work, REDB, SQLITE));
     std::fs::remove_file(work.join(REDB)).unwrap();
-    let back = run(tool(&work, SQLITE, REDB).arg("--full-verify"));
+    let back = run(&mut tool(&work, SQLITE, REDB));
     let expected = "\
 Aspen State Machine Migration Tool
 ===================================
@@ -166,7 +155,7 @@ fn a_dry_run_of_a_nodes_migration_reads_its_raft_log_too() {
 }
 
 #[test]
-fn the_json_output_identifies_a_dry_run_and_a_verification_by_sample() {
+fn the_json_output_identifies_a_dry_run_and_says_that_every_row_of_a_copy_was_compared() {
     let work = legacy_node();
     let object = |options: &[&str]| -> Value {
         let run = run(tool(&work, REDB, SQLITE).args(options));
@@ -189,11 +178,11 @@ fn the_json_output_identifies_a_dry_run_and_a_verification_by_sample() {
         "completed_at",
     ];
     assert_eq!(claims.map(|name| dry.get(name)), [None; 6], "{dry:#}");
-    let sample = object(&["--json", "--verify"]);
-    assert_eq!(sample["status"], "migrated");
+    let copied = object(&["--json", "--verify"]);
+    assert_eq!(copied["status"], "migrated");
     assert_eq!(
-        (&sample["verified"], &sample["verification"]),
-        (&true.into(), &"sample".into())
+        (&copied["verified"], &copied["verification"]),
+        (&true.into(), &"full".into())
     );
 }
 

@@ -35,7 +35,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, convert_with};
-use crate::migration::history::{RunInfo, Verified};
+use crate::migration::history::RunInfo;
 use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rollback_to_legacy::{self, CheckedLog};
@@ -155,7 +155,6 @@ fn write_legacy_files(
         target_kind: Kind::Sqlite,
         for_legacy: true,
         backup: None,
-        verify: Verified::Full,
         extra_bytes: 0,
         files_to_retire: &[],
         run_info: &RunInfo::now(PROGRAM),

@@ -11,7 +11,7 @@ use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::redb::tables;
 use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
 use crate::migration::convert::{Conversion, convert};
-use crate::migration::history::{RunInfo, Verified};
+use crate::migration::history::RunInfo;
 use crate::migration::progress::{Control, NoObserver};
 use crate::statefile::reader::tests::{some_leaves, sorted};
 
@@ -251,7 +251,6 @@ proptest! {
             target_kind: kind,
             for_legacy,
             backup: None,
-            verify: Verified::None,
             extra_bytes: 0,
             files_to_retire: &[],
             run_info: &RunInfo::now("a test"),

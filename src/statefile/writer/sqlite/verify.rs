@@ -29,10 +29,9 @@ use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch, Place};
 use crate::fs::sqlite_vfs::{ScanRole, with_large_scan};
 use crate::os::system_resources::memory;
 use crate::os::threads;
-use crate::statefile::copy_rows::SampledRow;
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::SourceError;
-use crate::statefile::writer::{Expected, TargetError, compare_records, compare_sample};
+use crate::statefile::writer::{Expected, TargetError, compare_records};
 
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.
@@ -109,12 +108,10 @@ impl Unverified {
         copy
     }
 
-    /// Compares the whole copy with `expected`. With a `sample`, it also looks those rows up, and reports
-    /// them in place of all rows.
+    /// Compares the whole copy with `expected`.
     pub(crate) fn verify(
         mut self,
         expected: Expected<'_>,
-        sample: Option<&[SampledRow]>,
         control: &CopyControl<'_>,
     ) -> Result<(), TargetError> {
         // A stop may have ended the source early.
@@ -129,7 +126,7 @@ impl Unverified {
         };
         let (table, index, checksums) = self.read_back(expected, control)?;
         let look_up_sample = || {
-            compare_sample(sample.unwrap_or_default(), |key| {
+            expected.compare_sample(|key| {
                 sqlite::value_of(&connection, key).map_err(TargetError::sqlite("read", path))
             })
         };
@@ -147,13 +144,11 @@ impl Unverified {
             return Err(TargetError::corrupt(path, "table and index disagree"));
         }
         look_up_sample()?;
-        expected.report_rows(sample, control);
+        expected.report_rows(control);
         verify_metadata_and_idempotency(&connection, path, expected)?;
         checksums.require_intact(path)?;
         control.observer.verified(VerifiedPart::Metadata);
-        if sample.is_none() {
-            control.observer.verified(VerifiedPart::Digest(wanted));
-        }
+        control.observer.verified(VerifiedPart::Digest(wanted));
         close(connection, path)?;
         self.file = None;
         Ok(())

@@ -100,7 +100,7 @@ impl Database {
             read: &read,
             metadata: &metadata,
         };
-        copy.verify(expected, None, &CopyControl::unwatched(&stop))
+        copy.verify(expected, &CopyControl::unwatched(&stop))
     }
 
     fn connect(&self) -> Connection {
