@@ -67,7 +67,7 @@ static FILES: Lane = Lane::new(c"files", 64);
 /// Reads of file sizes and free space, for status and health. A disk that hangs blocks only one
 /// thread of this kind.
 pub(crate) static SIZES: Lane = Lane::new(c"sizes", 1);
-/// Builds the text of `/metrics`, which reads the kernel's information about the process.
+/// Asks the kernel or systemd about the process, as for the text of `/metrics`.
 pub(crate) static PROCESS: Lane = Lane::new(c"process", 4);
 /// Lookups of host names. A name server that does not answer holds a thread for up to half a
 /// minute.

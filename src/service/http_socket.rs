@@ -4,6 +4,9 @@
 //! systemd holds the socket only from a clean stop to the next start, and closes it if no start
 //! follows. So a node that fails refuses connections, and does not let them wait. And the unit of
 //! an earlier release, whose program binds the port itself, has no store and does not take it.
+//!
+//! A socket keeps the IP filter and the network namespace under which it was made. So it is passed on
+//! only if the unit's settings for those have not changed since this process started.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,8 +15,11 @@ use std::time::Duration;
 
 use nix::sys::socket::{Shutdown, shutdown};
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 
 use crate::http::{AppState, NodePhase};
+use crate::os::blocking_pool::PROCESS;
+use crate::os::own_unit;
 use crate::os::systemd_notify::Notify;
 use crate::raft::Node;
 
@@ -23,6 +29,8 @@ const NAME: &str = "aspen-http";
 const LONGEST_DELAY: Duration = Duration::from_secs(2);
 /// How often the start is checked meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long systemd may take to report the unit's settings.
+const QUERY_TIME: Duration = Duration::from_secs(10);
 
 /// A socket that listens, and accepts nothing yet.
 pub(super) struct HttpSocket {
@@ -58,9 +66,15 @@ impl HttpSocket {
         })
     }
 
-    /// A second descriptor, for [`pass_to_next_process`].
-    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
-        self.listener.as_fd().try_clone_to_owned()
+    /// A second descriptor for the next process; `None` if there is no store to pass it through.
+    pub(super) fn for_next_process(&self, notify: &Notify) -> io::Result<Option<SocketToPass>> {
+        if !notify.has_store() {
+            return Ok(None);
+        }
+        Ok(Some(SocketToPass {
+            descriptor: self.listener.as_fd().try_clone_to_owned()?,
+            settings_at_start: tokio::spawn(network_settings()),
+        }))
     }
 
     /// The listener, once it is time to accept connections.
@@ -82,7 +96,27 @@ pub(super) fn is_single_node(node: &Node) -> bool {
     status.members.len() == 1 && status.membership == "voter"
 }
 
-/// Leaves `socket` to the next process.
-pub(super) fn pass_to_next_process(socket: &OwnedFd, notify: &Notify) {
-    notify.store(NAME, socket);
+/// A descriptor of the listening socket, which the next process may get.
+pub(super) struct SocketToPass {
+    descriptor: OwnedFd,
+    settings_at_start: JoinHandle<Option<Vec<u8>>>,
+}
+
+impl SocketToPass {
+    /// Leaves the socket to the next process, or closes it if that process may have other network settings.
+    pub(super) async fn pass(self, notify: &Notify) {
+        let at_start = self.settings_at_start.await.ok().flatten();
+        if at_start.is_some() && at_start == network_settings().await {
+            notify.store(NAME, &self.descriptor);
+        }
+    }
+}
+
+/// `None` if the settings are unknown. Outside a system service, there are none.
+async fn network_settings() -> Option<Vec<u8>> {
+    let query = PROCESS.run(|| match own_unit::enclosing_service() {
+        Some(service) => own_unit::network_settings(service),
+        None => Some(Vec::new()),
+    });
+    tokio::time::timeout(QUERY_TIME, query).await.ok()?.ok()?
 }

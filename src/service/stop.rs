@@ -36,7 +36,7 @@ impl Lifecycle {
             return Ok(());
         };
         let for_next_process = if http_socket::is_single_node(&node) {
-            Some(server.socket)
+            server.socket
         } else {
             // An open descriptor would keep clients waiting that should try another node.
             drop(server.socket);
@@ -66,7 +66,7 @@ impl Lifecycle {
         drop(node);
 
         if let Some(socket) = for_next_process {
-            http_socket::pass_to_next_process(&socket, &self.notify);
+            socket.pass(&self.notify).await;
         }
         let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(

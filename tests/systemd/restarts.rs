@@ -80,6 +80,16 @@ fn a_restart_takes_a_changed_address() {
     node.ok(&HEALTH.replace("8080", "8081"));
 }
 
+/// The old socket would keep the old filter.
+#[test]
+fn a_restart_after_a_change_of_the_ip_filter_makes_a_new_socket() {
+    let Some(node) = running() else { return };
+    let filter = "IPAddressDeny=any\nIPAddressAllow=localhost 10.1.0.0/16 10.7.0.0/16";
+    assert!(!listens_in_a_restart(&node, filter));
+    assert!(listens_in_a_restart(&node, filter));
+    node.ok(SERVES);
+}
+
 /// As in a downgrade: the earlier release binds the port itself.
 #[test]
 fn a_unit_that_has_lost_its_store_finds_the_port_free() {

@@ -11,11 +11,15 @@ use sd_notify::NotifyState::Custom;
 use super::Notify;
 
 impl Notify {
-    /// Asks the service manager to keep `descriptor` for the next process, if `$FDSTORE` says that
-    /// it has a store. This is tried once, and does not wait.
+    /// Whether `$FDSTORE` says that the service manager has a store for this process.
+    pub(crate) fn has_store(&self) -> bool {
+        self.0.is_some() && std::env::var("FDSTORE").is_ok_and(|most| most != "0")
+    }
+
+    /// Asks the service manager to keep `descriptor` for the next process, if it has a store.
+    /// This is tried once, and does not wait.
     pub(crate) fn store(&self, name: &str, descriptor: &OwnedFd) {
-        let has_store = std::env::var("FDSTORE").is_ok_and(|most| most != "0");
-        let Some(manager) = self.0.as_ref().filter(|_| has_store) else {
+        let Some(manager) = self.0.as_ref().filter(|_| self.has_store()) else {
             return;
         };
         let send = || -> io::Result<usize> {
