@@ -2,10 +2,13 @@
 
 use std::process::ExitCode;
 
-use aspen::ctl::{CtlArguments, run};
+use aspen::ctl::{CtlArguments, run, run_if_keeper};
 use aspen::exit;
 
 fn main() -> ExitCode {
+    if let Some(code) = run_if_keeper() {
+        return code;
+    }
     match exit::command_line::<CtlArguments>() {
         Ok(arguments) => run(&arguments),
         Err(exit) => exit.into(),

@@ -40,6 +40,7 @@ use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::input::address::of_peer as parse_address;
 use crate::input::{quantity, standard_stream};
+pub use crate::os::process_tree::keeper::run_if_keeper;
 use crate::os::system_resources;
 use crate::telemetry;
 
@@ -119,8 +120,8 @@ enum CtlCommand {
     Delete(keys::DeleteOptions),
     /// List keys and values
     ///
-    /// They are in the byte order of the keys, with control characters escaped (\n). --json prints
-    /// them exactly.
+    /// They are of one moment, and in the byte order of the keys, with control characters escaped
+    /// (\n). --json prints them exactly.
     List(keys::ListOptions),
     /// Print the changes of keys as they happen
     ///
@@ -129,24 +130,27 @@ enum CtlCommand {
     Watch(watch::WatchOptions),
     /// Run a command while holding a lock
     ///
-    /// The lock is a key with a TTL. aspenctl waits for the lock, renews it while the command runs,
-    /// and then releases it. If no renewal succeeds in time, aspenctl terminates the command and
-    /// all its processes. The command gets a fencing token in $ASPENCTL_LOCK_INDEX: a number that
-    /// grows with each holder. aspenctl exits with the command's code, or 75 if the lock is lost.
+    /// The lock is a key with a TTL. aspenctl waits for the lock, renews it until the command and all
+    /// the processes that it started have exited, and then releases it. They are all terminated if no
+    /// renewal succeeds in time, or if aspenctl dies. The command gets a fencing token in
+    /// $ASPENCTL_LOCK_INDEX: a number that grows with each holder. aspenctl exits with the command's
+    /// code, or 75 if the lock is lost.
     ///
     /// In a systemd unit, set KillMode=mixed. Otherwise the command gets SIGTERM twice when the
     /// unit stops.
     Lock(lock::LockOptions),
     /// Write keys to a file as JSON lines
     ///
-    /// Each line is {"key":..,"value":..}. Exits 74 if the output is cut short, and 65 if the node
-    /// knows that its data is corrupt.
+    /// The keys are of one moment, even while others write. Each line is {"key":..,"value":..}, with
+    /// "ttl" if the key has one. Exits 74 if the output is cut short, and 65 if the node knows that its
+    /// data is corrupt.
     Export(keys::ExportOptions),
     /// Import keys from an export of Aspen, etcd or Consul
     ///
     /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
     /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8 or UTF-16.
-    /// Exits 65 if some keys cannot be written.
+    /// TTLs are kept, and start from the beginning. Keys with a lease of etcd or a lock of Consul are
+    /// skipped and named. Exits 65 if any key is skipped.
     Import(import::ImportOptions),
     /// List the members, add one, or remove one
     Members {

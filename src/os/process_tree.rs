@@ -1,38 +1,57 @@
 //! A command, and all processes that it starts.
 //!
-//! They stay in this process's group, so that the terminal and job control work as without it. This
-//! process adopts their orphans, and must start no other children. Those that it has inherited through
-//! `exec`, such as a shell's `tee` for its log, get no signal, and nothing waits for them.
+//! They stay in this process's group, so that the terminal and job control work as without it. Their
+//! parent is a [`keeper`], which kills them if this process dies. If the keeper dies instead, this
+//! process adopts and kills them, so it must start no other children. Those that it has inherited
+//! through `exec`, such as a shell's `tee` for its log, get no signal, and nothing waits for them.
 
+pub(crate) mod keeper;
+
+use std::ffi::OsString;
 use std::io;
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+use std::os::unix::process::ExitStatusExt as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use procfs::process::{Process, all_processes};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
+use self::keeper::Keeper;
+
 /// The signals by which a user or a service manager asks for an exit.
 const STOP_SIGNALS: [i32; 3] = [SIGINT, SIGQUIT, SIGTERM];
+/// The exit code that stands for SIGKILL.
+const KILLED: u8 = 137;
 
 pub(crate) struct ProcessTree {
+    keeper: Keeper,
+    keeper_state: KeeperState,
     command: Pid,
     code: Option<u8>,
     /// The signal that has ended the command, if one has.
     pub(crate) ended_by: Option<i32>,
     last_received: Option<i32>,
     received: SignalsInfo<WithRawSiginfo>,
-    /// A shell ends at a signal, and does not wait for its children.
-    waits_for_all: bool,
+    /// Whether all processes have got SIGTERM.
+    is_terminating: bool,
     /// The descendants of this process from before the command.
     inherited: Vec<Descendant>,
+}
+
+#[derive(PartialEq)]
+enum KeeperState {
+    Running,
+    /// It has exited after the last process.
+    Done,
+    /// It was killed, and its children are now those of this process.
+    Dead,
 }
 
 #[derive(PartialEq)]
@@ -43,65 +62,103 @@ struct Descendant {
 }
 
 impl ProcessTree {
-    /// Call it on the main thread: the command is killed when the calling thread ends.
-    pub(crate) fn start(mut command: Command) -> io::Result<Self> {
+    /// Starts a program with its arguments, and with one more environment variable.
+    pub(crate) fn start(command: &[OsString], variable: (&str, &str)) -> io::Result<Self> {
         prctl::set_child_subreaper(true)?;
         let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
         let received = SignalsInfo::new(not_ignored(&signals))?;
-        // SAFETY: the closure makes one system call, and neither allocates nor locks.
-        unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
-        let inherited = descendants(&[]);
-        let command = Pid::from_raw(command.spawn()?.id().cast_signed());
+        // If SIGCHLD stayed ignored, the kernel would discard the exit codes.
+        signal_hook::flag::register(SIGCHLD, Arc::default())?;
+        let inherited = descendants(Pid::this(), &[]);
+        let (keeper, command) = Keeper::start(command, variable)?;
         Ok(Self {
+            keeper,
+            keeper_state: KeeperState::Running,
             command,
             code: None,
             ended_by: None,
             last_received: None,
             received,
-            waits_for_all: false,
+            is_terminating: false,
             inherited,
         })
     }
 
-    /// Passes signals on. Returns the command's exit code, as a shell gives it, once the command has
-    /// ended. If a signal has ended it, its other processes are ended first.
+    /// Has all processes killed at `deadline`, even if this process is stopped by then. A later call
+    /// moves the deadline.
+    pub(crate) fn kill_at(&mut self, deadline: Instant) {
+        self.keeper.kill_at(deadline);
+    }
+
+    /// Passes signals on. Returns the command's exit code, as a shell gives it, once all processes have
+    /// ended. If a signal has ended the command, the others get SIGTERM.
     pub(crate) fn poll(&mut self) -> Option<u8> {
-        for received in self.received.pending() {
-            self.last_received = Some(received.si_signo);
-            match Signal::try_from(received.si_signo) {
-                // The terminal has sent it to the whole group.
-                Ok(Signal::SIGINT | Signal::SIGQUIT)
-                    if received.si_code == nix::libc::SI_KERNEL => {}
-                Ok(Signal::SIGTERM) => self.signal(Signal::SIGTERM),
-                // Processes in the background of a shell ignore these, and will need SIGTERM.
-                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => self.send_to_all(signal),
-                // The command may take it for a reload.
-                Ok(signal) if self.code.is_none() => drop(kill(self.command, signal)),
-                _ => {}
-            }
-        }
-        loop {
-            let (code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                // A shell that traps a signal reports it by this code.
-                Ok(WaitStatus::Exited(id, code)) if id == self.command => (
-                    code,
-                    self.last_received.filter(|signal| code == 128 + signal),
-                ),
-                Ok(WaitStatus::Signaled(id, signal, _)) if id == self.command => {
-                    (128 + signal as i32, Some(signal as i32))
-                }
-                Ok(WaitStatus::StillAlive) if self.code.is_some() && self.waits_for_others() => {
-                    return None;
-                }
-                Ok(WaitStatus::StillAlive) => return self.code,
-                Err(nix::Error::ECHILD) => return self.code.or(Some(1)),
-                _ => continue,
-            };
-            (self.code, self.ended_by) = (code.try_into().ok(), signal);
-            if signal.is_some() && !self.waits_for_all {
+        // The keeper reports the command's status before it exits, and a signal for the whole group
+        // arrives before the status that it causes. So look at them in the opposite order.
+        self.reap();
+        let status = self.keeper.take_status();
+        self.forward_signals();
+        if let Some(status) = status {
+            let code = status.code().or(status.signal().map(|signal| 128 + signal));
+            self.code = code.and_then(|code| code.try_into().ok());
+            // A shell that traps a signal reports it by this code.
+            let signal = status.signal().or(self.last_received);
+            self.ended_by = signal.filter(|signal| code == Some(128 + signal));
+            // A shell ends at a signal, and does not wait for its children.
+            if self.ended_by.is_some() && !self.is_terminating {
                 self.signal(Signal::SIGTERM);
             }
         }
+        match self.keeper_state {
+            KeeperState::Running => None,
+            KeeperState::Done => self.code.or(Some(1)),
+            KeeperState::Dead if self.ids().is_empty() => self.code.or(Some(KILLED)),
+            KeeperState::Dead => {
+                self.signal(Signal::SIGKILL);
+                None
+            }
+        }
+    }
+
+    fn reap(&mut self) {
+        loop {
+            match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::StillAlive) | Err(nix::Error::ECHILD) => return,
+                Ok(status) if status.pid() == Some(self.keeper.id) => {
+                    self.keeper_state = match status {
+                        WaitStatus::Exited(_, 0) => KeeperState::Done,
+                        _ => KeeperState::Dead,
+                    };
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn forward_signals(&mut self) {
+        for received in self.received.pending() {
+            self.last_received = Some(received.si_signo);
+            match Signal::try_from(received.si_signo) {
+                Ok(Signal::SIGTERM) => self.signal(Signal::SIGTERM),
+                // What the command has left in the background ignores these, or has no terminal.
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) if self.has_command_exited() => {
+                    self.ended_by = Some(signal as i32);
+                    self.signal(Signal::SIGTERM);
+                }
+                // The terminal has sent it to the whole group.
+                Ok(Signal::SIGINT | Signal::SIGQUIT)
+                    if received.si_code == nix::libc::SI_KERNEL => {}
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => self.signal(signal),
+                // The command may take it for a reload.
+                Ok(signal) if !self.has_command_exited() => drop(kill(self.command, signal)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether the command's own process has exited. Others may still run.
+    pub(crate) fn has_command_exited(&self) -> bool {
+        self.code.is_some()
     }
 
     /// Whether this process was asked to exit while the command ran.
@@ -114,29 +171,29 @@ impl ProcessTree {
 
     /// Sends a signal to all the processes.
     pub(crate) fn signal(&mut self, signal: Signal) {
-        self.waits_for_all = true;
-        self.send_to_all(signal);
-    }
-
-    fn send_to_all(&self, signal: Signal) {
-        for process in descendants(&self.inherited) {
+        self.is_terminating |= signal == Signal::SIGTERM;
+        for id in self.ids() {
             // It may have ended meanwhile.
-            let _ = kill(process.id, signal);
+            let _ = kill(id, signal);
         }
     }
 
-    /// Whether a child that still runs may be one to wait for. /proc can hide those of other users.
-    fn waits_for_others(&self) -> bool {
-        self.waits_for_all
-            && (self.inherited.is_empty() || !descendants(&self.inherited).is_empty())
+    /// The processes that are left.
+    pub(crate) fn ids(&self) -> Vec<Pid> {
+        let found = match self.keeper_state {
+            KeeperState::Running => descendants(self.keeper.id, &[]),
+            KeeperState::Done => Vec::new(),
+            KeeperState::Dead => descendants(Pid::this(), &self.inherited),
+        };
+        found.into_iter().map(|process| process.id).collect()
     }
 }
 
-/// The descendants of this process, without the `excluded` ones and theirs.
-fn descendants(excluded: &[Descendant]) -> Vec<Descendant> {
+/// The descendants of `root`, without the `excluded` ones and theirs.
+fn descendants(root: Pid, excluded: &[Descendant]) -> Vec<Descendant> {
     let all = all_processes().into_iter().flatten().flatten();
     let mut others = Vec::from_iter(all.filter_map(|process| process.stat().ok()));
-    let (mut found, mut parents) = (Vec::new(), vec![Pid::this()]);
+    let (mut found, mut parents) = (Vec::new(), vec![root]);
     while let Some(parent) = parents.pop() {
         for stat in others.extract_if(.., |stat| stat.ppid == parent.as_raw()) {
             let child = Descendant {

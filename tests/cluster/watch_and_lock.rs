@@ -319,11 +319,59 @@ fn a_watch_passes_over_a_node_whose_history_is_too_short() {
 }
 
 #[test(slow)]
-fn a_high_exit_code_is_no_signal_and_leaves_background_processes_alone() {
+fn a_lock_is_held_until_the_last_process_of_its_command_has_exited() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let (shell, address) = (Shell::on(&cluster), cluster.address(1));
+    shell.define(
+        "work",
+        "until [ -e $1.end ] || [ ! -e work ]; do sleep 0.1; done; echo >$1.done",
+    );
+    let [mut ending, mut interrupted] = ["ending", "interrupted"].map(|name| {
+        let lock = format!("aspenctl lock {name} -- sh -c '(setsid work {name} &); exit 255'");
+        shell.start(&format!("exec env --default-signal {lock} 2>{name}"))
+    });
+    for name in ["ending", "interrupted"] {
+        assert!(shell.until_lines(name, 1)[0].contains("holding the lock"));
+        assert!(value(address, name).is_some());
+    }
+    std::fs::write(shell.dir.join("ending.end"), "").unwrap();
+    assert_eq!((ending.code(), shell.lines("ending.done").len()), (255, 1));
+    kill(interrupted.id(), Signal::SIGINT).unwrap();
+    assert_eq!(interrupted.0.wait().unwrap().signal(), Some(2));
+    assert!(shell.lines("interrupted.done").is_empty());
+    assert_eq!(
+        ["ending", "interrupted"].map(|name| value(address, name)),
+        [None, None]
+    );
+}
+
+#[test]
+fn no_process_of_the_command_outlives_a_holder_that_is_killed_or_stopped() {
     let cluster = Cluster::all(&["sqlite"]);
     let shell = Shell::on(&cluster);
-    let mut script = shell.start("aspenctl lock k -- sh -c 'sleep 600 & exit 255'");
-    assert_eq!((script.code(), script.has_processes()), (255, true));
+    shell.define("work", "trap '' TERM; echo $$ >>$1; exec sleep 600");
+    shell.define("job", "echo $PPID >>$1; (setsid work $1 &); work $1");
+    for victim in ["holder", "group", "keeper", "stopped"] {
+        let ttl = if victim == "stopped" { "4" } else { "1d" };
+        let mut script = shell.start(&format!(
+            "exec aspenctl lock {victim} --ttl {ttl} -- job {victim}"
+        ));
+        let ids = shell.until_lines(victim, 3).into_iter();
+        let ids = Vec::from_iter(ids.map(|id| Pid::from_raw(id.parse().unwrap())));
+        match victim {
+            "holder" => kill(script.id(), Signal::SIGKILL),
+            "group" => killpg(script.id(), Signal::SIGKILL),
+            "keeper" => kill(ids[0], Signal::SIGKILL),
+            _ => kill(script.id(), Signal::SIGSTOP),
+        }
+        .unwrap();
+        eventually(&format!("the end of the work, with {victim}"), || {
+            ids[1..].iter().all(|id| kill(*id, None).is_err())
+        });
+        if victim == "keeper" {
+            assert_eq!(script.code(), 137);
+        }
+    }
 }
 
 #[test(slow)]

@@ -1,11 +1,11 @@
 //! `aspenctl lock`: runs a command while it holds a key with a ttl.
 //!
 //! The key lives for at least its ttl from when a confirmed write of it was *sent*. The command is
-//! ended within that time, by a thread that never waits for a node.
+//! ended within that time, by a thread that never waits for a node. The lock is held until the last
+//! process of the command has exited.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal as _};
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,8 @@ use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
 /// [`LOST_AT`].
 const KILL_AT: f64 = 0.9;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The processes that outlive the command by this long are named.
+const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
 /// Options of `aspenctl lock`.
 #[derive(Args, Debug)]
@@ -54,12 +56,9 @@ impl LockOptions {
 /// Returns the command's exit code.
 pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError> {
     let lock = acquire(&client, options)?;
-    let mut command = Command::new(&options.command[0]);
-    command
-        .args(&options.command[1..])
-        .env("ASPENCTL_LOCK_INDEX", lock.fencing_token().to_string());
+    let token = lock.fencing_token().to_string();
     let (mut signal, mut is_stopping) = (None, false);
-    let code = match ProcessTree::start(command) {
+    let code = match ProcessTree::start(&options.command, ("ASPENCTL_LOCK_INDEX", &token)) {
         Ok(mut processes) => {
             let code = supervise(&lock, options, &mut processes)?;
             (signal, is_stopping) = (processes.ended_by, processes.is_stopping());
@@ -132,12 +131,14 @@ fn acquire(client: &Client, options: &LockOptions) -> Result<Lock, CtlError> {
     )))
 }
 
-/// Waits for the command's exit code, or ends it because the lock is lost.
+/// Waits for the command's processes and returns its exit code, or ends them because the lock is lost.
 fn supervise(
     lock: &Lock,
     options: &LockOptions,
     processes: &mut ProcessTree,
 ) -> Result<u8, CtlError> {
+    let expiring_at = || lock.renewed_at() + options.ttl().mul_f64(KILL_AT);
+    let (mut deadline, mut notice_at) = (Instant::now(), Some(Instant::now() + NOTICE_AFTER));
     let reason = loop {
         // In this order: if this process was suspended, the command may have run without the lock.
         let code = processes.poll();
@@ -145,12 +146,22 @@ fn supervise(
             (Some(Loss::Late(Some(error))), _) => break CtlError::from(error).to_string(),
             (Some(loss), _) => break loss.to_string(),
             (None, Some(code)) => return Ok(code),
-            (None, None) => sleep(POLL_INTERVAL),
+            (None, None) => {}
         }
+        if expiring_at() > deadline + POLL_INTERVAL {
+            deadline = expiring_at();
+            processes.kill_at(deadline);
+        }
+        if !processes.has_command_exited() {
+            notice_at = Some(Instant::now() + NOTICE_AFTER);
+        } else if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
+            report_remaining(processes);
+        }
+        sleep(POLL_INTERVAL);
     };
     lock.abandon();
     let after_grace = Instant::now() + options.ttl().mul_f64(KILL_AT - LOST_AT);
-    let kill_at = after_grace.min(lock.renewed_at() + options.ttl().mul_f64(KILL_AT));
+    let kill_at = after_grace.min(expiring_at());
     processes.signal(Signal::SIGTERM);
     while processes.poll().is_none() {
         if Instant::now() >= kill_at {
@@ -162,4 +173,13 @@ fn supervise(
         "the lock {:?} is lost, so the command was ended: {reason}",
         options.name
     )))
+}
+
+/// A command may start a daemon that nobody expects, such as an agent of ssh or gpg.
+fn report_remaining(processes: &ProcessTree) {
+    let ids = Vec::from_iter(processes.ids().iter().map(ToString::to_string));
+    output::stderr_line(&format!(
+        "aspenctl: the command has exited; holding the lock until its other processes exit: {}",
+        ids.join(", ")
+    ));
 }
