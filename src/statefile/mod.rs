@@ -6,6 +6,7 @@
 //!   through a [`read_only_overlay`], which keeps in memory what redb's own check writes.
 //! - [`copy_rows`]: hands all rows of a reader to a writer, and computes their digests on the way.
 //! - [`writer`]: makes files of either backend, and verifies them against what was read.
+//! - `pair_spool`: holds the pairs of an export until all are of one moment.
 //! - [`progress_and_cancel`]: progress reporting and cancellation for a copy.
 //!
 //! Migrations and the snapshots of a running node use the same code, so every copy is verified in
@@ -13,6 +14,7 @@
 //! replaces.
 
 pub mod copy_rows;
+pub(crate) mod pair_spool;
 pub mod progress_and_cancel;
 pub mod read_only_overlay;
 pub mod reader;

@@ -6,13 +6,14 @@ use std::io::{self, BufWriter, IsTerminal as _, Read as _, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::listing::Listing;
+use super::listing::{Fields, Listing};
 use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file;
+use crate::ctl::files::{output_file, spool};
 use crate::ctl::{output, progress};
 use crate::format::limits::{self, MAX_VALUE_BYTES};
 use crate::format::wire::api::corruption::CORRUPT;
@@ -276,6 +277,16 @@ pub(super) fn write_batch(
     client.write(HttpRequest::post("/api/kv", Some(&body)))
 }
 
+/// Has the cluster reach the feature level of TTLs, or fails. A condition needs the same level, and
+/// changes no key. `key` is any key that the token may write.
+pub(super) fn require_ttls(client: &Client, key: &str) -> Result<(), CtlError> {
+    let body = json!({ "expect": [{ "key": key, "absent": true }] });
+    match client.write::<BatchDone>(HttpRequest::post("/api/kv", Some(&body))) {
+        Err(error) if !error.has_code("conflict") => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Deletes a key if it holds `value`.
 fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlError> {
     let (key, value) = (key.to_owned(), Some(value.to_owned()));
@@ -386,68 +397,55 @@ pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result
     if options.count {
         let count = listing.count()?;
         print(json!({ "count": count }), count.to_string())?;
-    } else if options.keys_only {
-        listing.keys(|keys| {
-            for key in keys {
-                print(json!({ "key": key }), on_one_line(&key))?;
-            }
-            output::require_reader()
-        })?;
-    } else {
-        listing.pairs(|pairs| {
-            for pair in pairs {
-                if json {
-                    output::json(&pair)?;
-                } else {
-                    output::raw_line(&format!(
-                        "{}\t{}",
-                        on_one_line(&pair.key),
-                        on_one_line(&pair.value)
-                    ))?;
-                }
-            }
-            output::require_reader()
-        })?;
+        return Ok(true);
     }
+    let fields = match json {
+        _ if options.keys_only => Fields::Key,
+        true => Fields::All,
+        false => Fields::KeyAndValue,
+    };
+    let (dir, bar) = (spool::temporary_dir(), ProgressBar::hidden());
+    listing.at_one_moment(fields, &dir, &bar, |pair| {
+        let key = on_one_line(&pair.key);
+        match fields {
+            Fields::Key => print(json!({ "key": pair.key }), key),
+            Fields::KeyAndValue => {
+                output::raw_line(&format!("{key}\t{}", on_one_line(&pair.value)))
+            }
+            Fields::All => output::json(&pair),
+        }?;
+        output::require_reader()
+    })?;
     Ok(true)
 }
 
-/// Writes pairs as JSON lines. A file appears whole or not at all.
+/// Writes the pairs of one moment as JSON lines. A file appears whole or not at all.
 pub(crate) fn export(
     client: &Client,
     options: &ExportOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
     let (path, prefix) = (&options.file, options.prefix.as_deref().unwrap_or_default());
-    let write = |out: &mut dyn Write, path: &Path| {
-        let mut out = BufWriter::new(out);
+    let write = |out: &mut dyn Write, path: &Path, spool_dir: &Path| {
+        let (mut out, mut count) = (BufWriter::new(out), 0_u64);
         let failed = CtlError::file("write to", path);
-        let mut expiring = 0;
-        let bar = progress::keys();
-        let count = Listing::new(client, prefix, options.stale).pairs(|pairs| {
-            bar.inc(pairs.len() as u64);
-            expiring += pairs.iter().filter(|pair| pair.ttl.is_some()).count();
-            let written = pairs.iter().try_for_each(|pair| {
-                serde_json::to_writer(&mut out, pair)?;
-                out.write_all(b"\n")
-            });
-            written.map_err(failed)
+        let listing = Listing::new(client, prefix, options.stale);
+        listing.at_one_moment(Fields::All, spool_dir, &progress::keys(), |pair| {
+            count += 1;
+            serde_json::to_writer(&mut out, &pair).map_err(|error| failed(error.into()))?;
+            out.write_all(b"\n").map_err(failed)
         })?;
         out.flush().map_err(failed)?;
-        bar.finish_and_clear();
-        if expiring > 0 {
-            output::stderr_line(&format!(
-                "aspenctl: {expiring} keys have a ttl; `import --keep-ttl` starts it anew, and a \
-                 plain import makes them permanent"
-            ));
-        }
         Ok::<_, CtlError>(count)
     };
     let count = if standard_stream::is_output(path) {
-        write(&mut io::stdout().lock(), Path::new("standard output"))?
+        let name = Path::new("standard output");
+        write(&mut io::stdout().lock(), name, &spool::temporary_dir())?
     } else {
-        let file = output_file::create(path)?;
-        output_file::complete(path, file, |file, temporary| write(file, temporary))?
+        // The operator has chosen this disk for the keys.
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let (dir, file) = (dir.unwrap_or(Path::new(".")), output_file::create(path)?);
+        output_file::complete(path, file, |file, temporary| write(file, temporary, dir))?
     };
     if let Some(corruption) = known_corruption(client) {
         return Err(CtlError::Data(format!(

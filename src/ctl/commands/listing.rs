@@ -1,61 +1,184 @@
 //! Reads or counts all keys with a prefix, a page at a time.
 //!
-//! A node before 0.7.0 lists only pairs. Any request may end up at such a node, so each falls back by itself.
+//! Each page shows its keys at its own index. Before a page joins the earlier ones in a spool, a watch
+//! brings those to its index. So all pairs are of the moment of the last page, the node holds no
+//! transaction open, and its history of changes must last only from one page to the next.
+//!
+//! A node before 0.7.0 lists only pairs, and one before 1.1.0 does not tell the TTL of a change. Any
+//! request may end up at such a node, so each falls back by itself.
 
+use std::io;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+
+use super::keys::key_path;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
+use crate::ctl::output;
 use crate::format::wire::api::responses::{KeyCount, KeyPage, KeyValue, Page};
+use crate::format::wire::api::watch::{self, Changes};
+use crate::statefile::pair_spool::PairSpool;
 
 /// The API's limit for a page.
 const PAGE_KEYS: usize = 1000;
+/// How often a listing begins, if it misses changes.
+const ATTEMPTS: usize = 5;
+/// The pause before a node that has yet to apply an entry is asked again.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
+/// Marks a pair whose TTL the watch has not told. No key has this TTL.
+const UNKNOWN_TTL: Option<u32> = Some(0);
 
 pub(super) struct Listing<'a> {
     client: &'a Client,
+    prefix: &'a str,
     query: String,
+}
+
+/// What a listing reads of each key. The other fields of its pairs mean nothing.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Fields {
+    Key,
+    KeyAndValue,
+    All,
 }
 
 impl<'a> Listing<'a> {
     /// A `stale` read needs only one node, not a majority.
-    pub(super) fn new(client: &'a Client, prefix: &str, stale: bool) -> Self {
+    pub(super) fn new(client: &'a Client, prefix: &'a str, stale: bool) -> Self {
         let mut query = format!("prefix={}", encoded(prefix));
         if stale {
             query += "&consistency=stale";
         }
-        Self { client, query }
+        Self {
+            client,
+            prefix,
+            query,
+        }
     }
 
-    /// Calls `take` for every page. Returns the number of pairs.
-    pub(super) fn pairs(
+    /// Calls `take` for each pair that existed at one moment during the call. The pairs rest in `dir`
+    /// until all are read, and `bar` counts them.
+    pub(super) fn at_one_moment(
         &self,
-        mut take: impl FnMut(Vec<KeyValue<'_>>) -> Result<(), CtlError>,
-    ) -> Result<u64, CtlError> {
-        let mut after: Option<String> = None;
-        let mut count = 0;
+        fields: Fields,
+        dir: &Path,
+        bar: &ProgressBar,
+        mut take: impl FnMut(KeyValue<'_>) -> Result<(), CtlError>,
+    ) -> Result<(), CtlError> {
+        let failed = CtlError::file("keep the keys in a temporary file in", dir);
+        for _ in 0..ATTEMPTS {
+            let spool = PairSpool::new(dir).map_err(failed)?;
+            bar.reset();
+            if self.fill(&spool, fields, bar, failed)? {
+                bar.finish_and_clear();
+                return spool.for_each(failed, |mut pair| {
+                    if pair.ttl == UNKNOWN_TTL && fields == Fields::All {
+                        pair.ttl = self.present_ttl(&pair.key)?;
+                    }
+                    take(pair)
+                });
+            }
+        }
+        Err(CtlError::Transient(format!(
+            "the keys change too fast to be read at one moment: {ATTEMPTS} times, changes had left the \
+             node's history before they were read; try again, give a longer prefix, or use \
+             `aspenctl backup`"
+        )))
+    }
+
+    /// Returns `false` if changes were missed.
+    fn fill(
+        &self,
+        spool: &PairSpool,
+        fields: Fields,
+        bar: &ProgressBar,
+        failed: impl Fn(io::Error) -> CtlError + Copy,
+    ) -> Result<bool, CtlError> {
+        let mut page = self.page_with(fields, None)?;
         loop {
-            let page: Page<'_> = self.page("/api/kv", after.as_deref())?;
-            count += page.pairs.len() as u64;
-            take(page.pairs)?;
-            after = page.next.map(String::from);
-            if after.is_none() {
-                return Ok(count);
+            for pair in &page.pairs {
+                spool
+                    .set(&pair.key, &pair.value, pair.ttl)
+                    .map_err(failed)?;
+            }
+            bar.inc(page.pairs.len() as u64);
+            let (Some(last_key), mut index) = (page.next, page.index) else {
+                return Ok(true);
+            };
+            page = self.page_with(fields, Some(&last_key))?;
+            // A stale read has gone on at a node that is behind.
+            if page.index < index {
+                return Ok(false);
+            }
+            while index < page.index {
+                let Some(next) = self.changes_between(index, page.index)? else {
+                    return Ok(false);
+                };
+                let changes = next.changes.into_iter();
+                for change in changes.filter(|it| it.index <= page.index && *it.key <= *last_key) {
+                    let applied = match change.value {
+                        Some(_) if fields == Fields::Key => spool.set(&change.key, "", None),
+                        Some(value) => spool.set(&change.key, &value, change.ttl),
+                        None => spool.remove(&change.key),
+                    };
+                    applied.map_err(failed)?;
+                }
+                if next.index <= index {
+                    sleep(CATCH_UP_PAUSE);
+                }
+                index = index.max(next.index);
             }
         }
     }
 
-    /// Calls `take` for every page.
+    /// The response may end before `until`, or from an older node after it. Returns `None` if the cluster
+    /// does not have these changes.
+    fn changes_between(&self, after: u64, until: u64) -> Result<Option<Changes>, CtlError> {
+        let prefix = encoded(self.prefix);
+        let target = format!("{}?prefix={prefix}&after={after}&wait=0", watch::PATH);
+        let request = |target: &str| self.client.request::<Changes>(HttpRequest::get(target));
+        let changes = match request(&format!("{target}&until={until}")) {
+            Err(error) if error.has_code("bad_request") => request(&target).map(|mut untold| {
+                untold
+                    .changes
+                    .iter_mut()
+                    .for_each(|it| it.ttl = UNKNOWN_TTL);
+                untold
+            }),
+            changes => changes,
+        };
+        match changes {
+            Err(error) if error.has_code("history_gone") => Ok(None),
+            changes => changes.map(Some),
+        }
+    }
+
+    fn present_ttl(&self, key: &str) -> Result<Option<u32>, CtlError> {
+        match self.client.request(HttpRequest::get(&key_path(key))) {
+            Ok(KeyValue { ttl, .. }) => Ok(ttl),
+            Err(error) if error.has_code("key_not_found") => {
+                output::stderr_line(&format!(
+                    "aspenctl: warning: {key:?} is listed without a TTL, but may have had one: the key \
+                     is gone by now, and a node before 1.1.0 does not tell the TTL of a change"
+                ));
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Calls `take` for every page. Keys can change between pages.
     pub(super) fn keys(
         &self,
         mut take: impl FnMut(Vec<String>) -> Result<(), CtlError>,
     ) -> Result<(), CtlError> {
-        let mut after: Option<String> = None;
+        let mut after = None;
         loop {
-            let page = match self.page("/api/keys", after.as_deref()) {
-                Err(error) if lacks_route(&error) => {
-                    keys_of(self.page("/api/kv", after.as_deref())?)
-                }
-                page => page?,
-            };
-            take(page.keys)?;
+            let page = self.page_with(Fields::Key, after.as_deref())?;
+            take(page.pairs.into_iter().map(|it| it.key.into()).collect())?;
             after = page.next;
             if after.is_none() {
                 return Ok(());
@@ -67,9 +190,26 @@ impl<'a> Listing<'a> {
         let target = format!("/api/count?{}", self.query);
         match self.client.request(HttpRequest::get(&target)) {
             Ok(KeyCount { count }) => Ok(count),
-            Err(error) if lacks_route(&error) => self.pairs(|_| Ok(())),
+            Err(error) if lacks_route(&error) => {
+                let mut count = 0;
+                self.keys(|keys| {
+                    count += keys.len() as u64;
+                    Ok(())
+                })?;
+                Ok(count)
+            }
             Err(error) => Err(error),
         }
+    }
+
+    fn page_with(&self, fields: Fields, after: Option<&str>) -> Result<Page<'static>, CtlError> {
+        if fields == Fields::Key {
+            match self.page("/api/keys", after) {
+                Err(error) if lacks_route(&error) => {}
+                page => return page.map(with_empty_values),
+            }
+        }
+        self.page("/api/kv", after)
     }
 
     fn page<T: serde::de::DeserializeOwned>(
@@ -85,10 +225,15 @@ impl<'a> Listing<'a> {
     }
 }
 
-fn keys_of(page: Page<'_>) -> KeyPage {
-    KeyPage {
-        keys: page.pairs.into_iter().map(|pair| pair.key.into()).collect(),
-        next: page.next.map(String::from),
+fn with_empty_values(page: KeyPage) -> Page<'static> {
+    let pairs = page.keys.into_iter().map(|key| KeyValue {
+        key: key.into(),
+        value: "".into(),
+        ttl: None,
+    });
+    Page {
+        pairs: pairs.collect(),
+        next: page.next.map(Into::into),
         index: page.index,
     }
 }

@@ -34,7 +34,12 @@ pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Resu
     let print = |index: u64, key: String, value: Option<String>| {
         let shown = on_one_line(&key);
         match &value {
-            _ if json => output::json(&ChangedKey { key, value, index }),
+            _ if json => output::json(&ChangedKey {
+                key,
+                value,
+                ttl: None,
+                index,
+            }),
             Some(value) => {
                 output::raw_line(&format!("{index}\tput\t{shown}\t{}", on_one_line(value)))
             }

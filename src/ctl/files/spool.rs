@@ -89,16 +89,20 @@ impl InputStream {
     }
 }
 
-/// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory. In a container with
-/// a read-only root, only the volume that `$STATE_DIRECTORY` names can be written.
-pub(crate) fn temporary_place() -> PathBuf {
+/// `$TMPDIR`, or else `/var/tmp`: `/tmp` is often in memory. In a container with a read-only root, only
+/// the volume that `$STATE_DIRECTORY` names can be written.
+pub(crate) fn temporary_dir() -> PathBuf {
     let named = |variable: &str| std::env::var_os(variable).filter(|dir| !dir.is_empty());
     let mut dir = named("TMPDIR");
     if dir.is_none() && access("/var/tmp", AccessFlags::W_OK).is_err() {
         dir = named("STATE_DIRECTORY");
     }
-    let name = format!("aspenctl-{:016x}", rand::random::<u64>());
-    Path::new(&dir.unwrap_or_else(|| "/var/tmp".into())).join(name)
+    dir.unwrap_or_else(|| "/var/tmp".into()).into()
+}
+
+/// An unused place in [`temporary_dir`].
+pub(crate) fn temporary_place() -> PathBuf {
+    temporary_dir().join(format!("aspenctl-{:016x}", rand::random::<u64>()))
 }
 
 /// Creates a file under the temporary name of `place`. A signal to stop removes it.

@@ -18,6 +18,7 @@ pub(crate) struct ChangePieces {
     tail: Option<String>,
     /// The change to go on with, and how many bytes of its value are done.
     position: (usize, usize),
+    has_ttls: bool,
 }
 
 impl ChangePieces {
@@ -28,6 +29,7 @@ impl ChangePieces {
             head,
             tail: Some("]}".to_owned()),
             position: (0, 0),
+            has_ttls: false,
         }
     }
 
@@ -42,6 +44,11 @@ impl ChangePieces {
         let head = format!("{other_fields}{kind}data: {}", json.head);
         let tail = Some(format!("]}}\nid: {index}\n\n"));
         Self { head, tail, ..json }
+    }
+
+    pub(crate) fn with_ttls(self) -> Self {
+        let has_ttls = true;
+        Self { has_ttls, ..self }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -79,6 +86,9 @@ impl ChangePieces {
                 out.pop();
                 self.position = (n, to);
             } else {
+                if let Some(ttl) = change.ttl.filter(|_| self.has_ttls) {
+                    write!(out, ",\"ttl\":{ttl}")?;
+                }
                 write!(out, ",\"index\":{}}}", change.index)?;
                 counters::CHANGES_SENT.inc();
                 self.position = (n + 1, 0);

@@ -418,13 +418,14 @@ pub(crate) fn wants_keys(query: Option<&str>) -> Result<bool, ApiError> {
     flag("keys", keys.as_deref())
 }
 
-/// What to watch, after which index, and how long to wait. A browser that resumes a stream repeats
-/// its first query, so `Last-Event-ID` overrides `after`.
+/// What to watch, after which index, how long to wait, and up to which index. A browser that resumes
+/// a stream repeats its first query, so `Last-Event-ID` overrides `after`.
 pub(crate) fn watch(
     query: Option<&str>,
     headers: &HeaderMap,
-) -> Result<(KeyFilter, Option<u64>, Duration), ApiError> {
-    let [prefix, key, after, wait] = parameters(query, ["prefix", "key", "after", "wait"])?;
+) -> Result<(KeyFilter, Option<u64>, Duration, Option<u64>), ApiError> {
+    let [prefix, key, after, wait, until] =
+        parameters(query, ["prefix", "key", "after", "wait", "until"])?;
     let filter = match (prefix, key) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("give either prefix or key")),
         (_, Some(key)) if key.is_empty() => return Err(ApiError::bad_request("key is empty")),
@@ -445,8 +446,9 @@ pub(crate) fn watch(
         resumed.map(|id| id.to_str().unwrap_or_default()),
     )?;
     let after = resumed.or(index("after", after.as_deref())?);
+    let until = index("until", until.as_deref())?;
     match wait.map_or(Ok(DEFAULT_WAIT), |text| text.parse()) {
-        Ok(wait @ ..=MAX_WAIT) => Ok((filter, after, Duration::from_secs(wait))),
+        Ok(wait @ ..=MAX_WAIT) => Ok((filter, after, Duration::from_secs(wait), until)),
         _ => Err(ApiError::bad_request(format!(
             "wait is not a whole number of seconds from 0 to {MAX_WAIT}"
         ))),

@@ -1,6 +1,8 @@
 //! `/api/watch`: the changes of keys, as a long poll or as server-sent events.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,6 +10,7 @@ use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use super::kv::with_run;
@@ -20,11 +23,15 @@ use crate::http::access::rights::Permission;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, event_stream, input};
-use crate::raft::{ChangeBatch, KeyFilter, RequestError, Watch};
+use crate::raft::{ChangeBatch, KeyChange, KeyFilter, RequestError, Watch};
 use crate::telemetry::counters::CountGuard;
 
 /// How often a watch without changes checks that the node is not cut off, and a stream says so.
 const HEARTBEAT: Duration = Duration::from_secs(5);
+/// A response to `until` ends with the batch that brings it to this size.
+const CATCH_UP_BYTES: usize = 4 << 20;
+/// What a change takes in a response beside its key and value.
+const CHANGE_JSON_BYTES: usize = 64;
 
 /// The changes of keys after an index; waits until there is one.
 ///
@@ -37,7 +44,7 @@ const HEARTBEAT: Duration = Duration::from_secs(5);
         ("key" = Option<String>, Query, description = "Only this key; not with `prefix`", min_length = 1, example = "greeting"),
         ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now", example = 1237),
         ("wait" = Option<u16>, Query, description = "Seconds to wait for a change, 10 by default", maximum = 300, example = 0),
-        ("ttls" = Option<bool>, Query, description = "Whether the change of a key that expires has its `ttl`", example = true),
+        ("until" = Option<u64>, Query, description = "To catch up: answer at once, with only the last change of each key up to this index, and with its `ttl`. Ask again while the `index` of the answer is lower", example = 1240),
     ),
     responses(
         (status = 200, description = "The next changes; none if the time is over or the node stops", body = Changes,
@@ -62,7 +69,7 @@ async fn begin(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.phase().serving_node()?.clone();
-    let (filter, after, wait, has_ttls) = input::watch(uri.query(), headers)?;
+    let (filter, after, wait, until) = input::watch(uri.query(), headers)?;
     let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
     caller.require(Permission::Read(&prefix))?;
     let place = watcher_slots::take()?;
@@ -75,13 +82,17 @@ async fn begin(
         caller,
         prefix,
         watch,
-        has_ttls,
         place,
     };
-    match event_stream::is_wanted(headers) {
-        true => watcher.stream().await,
-        false => watcher.long_poll(Instant::now() + wait).await,
+    match until {
+        Some(until) => watcher.catch_up(until).await,
+        None if event_stream::is_wanted(headers) => watcher.stream().await,
+        None => watcher.long_poll(Instant::now() + wait).await,
     }
+}
+
+fn history_gone() -> ApiError {
+    ApiError::new(Code::HistoryGone, Code::HistoryGone.meaning())
 }
 
 struct Watcher {
@@ -90,7 +101,6 @@ struct Watcher {
     /// What the caller must be allowed to read, for as long as the watch lasts.
     prefix: String,
     watch: Watch,
-    has_ttls: bool,
     place: CountGuard,
 }
 
@@ -123,15 +133,44 @@ impl Watcher {
 
     async fn long_poll(mut self, deadline: Instant) -> Result<Response, ApiError> {
         let left = || deadline.saturating_duration_since(Instant::now());
-        let mut pieces = loop {
+        let pieces = loop {
             let batch = self.next(left().min(HEARTBEAT)).await?;
             if !batch.changes.is_empty() || left().is_zero() || self.is_stopping() {
-                break ChangePieces::json(batch).with_ttls(self.has_ttls);
+                break ChangePieces::json(batch);
             }
         };
-        let first = pieces.next_piece();
-        let first =
-            first.map_err(|_| ApiError::new(Code::HistoryGone, Code::HistoryGone.meaning()))?;
+        self.respond(pieces)
+    }
+
+    /// Leaves out the values that were overwritten, so that a reader keeps up with a faster writer.
+    async fn catch_up(mut self, until: u64) -> Result<Response, ApiError> {
+        let bytes_of = |change: &KeyChange| {
+            CHANGE_JSON_BYTES + change.key.len() + change.value.as_ref().map_or(0, String::len)
+        };
+        let (mut latest, mut bytes) = (BTreeMap::new(), 0);
+        let index = loop {
+            let batch = self.next(Duration::ZERO).await?;
+            for change in &batch.changes {
+                let change = change.upgrade().ok_or_else(history_gone)?;
+                if change.index <= until {
+                    bytes += bytes_of(&change);
+                    let overwritten = latest.insert(change.key.clone(), change);
+                    bytes -= overwritten.map_or(0, |it| bytes_of(&it));
+                }
+            }
+            if batch.index >= until || batch.changes.is_empty() || bytes >= CATCH_UP_BYTES {
+                break batch.index.min(until);
+            }
+            yield_now().await;
+        };
+        let mut changes = Vec::from_iter(latest.into_values());
+        changes.sort_by_key(|change| change.index);
+        let changes = changes.iter().map(Arc::downgrade).collect();
+        self.respond(ChangePieces::json(ChangeBatch { index, changes }).with_ttls())
+    }
+
+    fn respond(self, mut pieces: ChangePieces) -> Result<Response, ApiError> {
+        let first = pieces.next_piece().map_err(|_| history_gone())?;
         if pieces.is_done() {
             return Ok(build_response::encoded(StatusCode::OK, first));
         }
@@ -149,14 +188,12 @@ impl Watcher {
 
     async fn stream(mut self) -> Result<Response, ApiError> {
         let first = self.next(Duration::ZERO).await?;
-        let first =
-            stream::iter(ChangePieces::event(first, event_stream::RETRY).with_ttls(self.has_ttls));
+        let first = stream::iter(ChangePieces::event(first, event_stream::RETRY));
         let later = stream::unfold(Some(self), |watcher| async {
             let mut watcher = watcher?;
             Some(match watcher.next(HEARTBEAT).await {
                 Ok(batch) => {
-                    let event =
-                        stream::iter(ChangePieces::event(batch, "").with_ttls(watcher.has_ttls));
+                    let event = stream::iter(ChangePieces::event(batch, ""));
                     (
                         event.left_stream(),
                         Some(watcher).filter(|it| !it.is_stopping()),

@@ -1,9 +1,14 @@
 //! Many keys at once: imports, and exports and deletions by prefix.
 
-use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Value, json};
 
 use super::{ctl, printed, text};
+use common::client::{put, request_with_retry};
 use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::previous_release::previous_release;
 
 #[test(slow)]
 fn an_export_of_etcd_is_decoded_and_a_binary_value_is_named() {
@@ -81,9 +86,9 @@ fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
     let cluster = Cluster::all(&["sqlite"]);
     let rows = r#"{"key":"a","value":"","ttl":600.0} {"key":"b","value":"","ttl":"600"}
         {"key":"c","value":"","ttl":"n/a"}"#;
-    let imported = ctl(&cluster, &[1], &["import", "--keep-ttl", "-"], rows);
+    let imported = ctl(&cluster, &[1], &["import", "-"], rows);
     printed(&imported, 65);
-    assert!(text(&imported).contains("\"c\" cannot be imported: its ttl"));
+    assert!(text(&imported).contains("\"c\", ttl is not"));
     let listed = printed(&ctl(&cluster, &[1], &["list", "--json"], ""), 0);
     assert_eq!(
         (
@@ -92,6 +97,117 @@ fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
         ),
         (2, 2)
     );
+}
+
+#[test(slow)]
+fn a_cluster_that_cannot_have_ttls_gets_no_key_of_a_file_with_one() {
+    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    put(cluster.address(1), "before", "");
+    // After their restart, the others do not know the release of node 3.
+    cluster.stop(3);
+    for id in [1, 2] {
+        cluster.stop(id);
+        put(cluster.start(id), "before", "");
+    }
+    let line = |n| {
+        format!(
+            "{}\n",
+            json!({ "key": format!("{n:04}"), "value": "v".repeat(1000) })
+        )
+    };
+    let rows = String::from_iter((0..1100).map(line)) + r#"{"key":"z","value":"","ttl":60}"#;
+    printed(&ctl(&cluster, &[1], &["import", "-"], &rows), 69);
+    assert_eq!(
+        printed(&ctl(&cluster, &[1], &["list", "--count"], ""), 0),
+        "1\n"
+    );
+}
+
+#[test(slow)]
+fn an_empty_pipe_is_a_failure_and_an_empty_export_is_not() {
+    let (cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
+    let run =
+        |arguments: &[&str], input, code| printed(&ctl(&cluster, &[1], arguments, input), code);
+    run(&["import", "-"], "", 65);
+    run(&["import", "-", "--format=etcd"], "\n", 65);
+    run(&["import", "-"], "[]", 0);
+    let file = dir.join("empty.jsonl");
+    run(&["export", file.to_str().unwrap()], "", 0);
+    run(&["import", file.to_str().unwrap()], "", 0);
+}
+
+/// Each batch moves a key with a TTL from the first page to the last one or back, and writes its number
+/// to two more keys at both ends.
+fn assert_listings_are_of_one_moment(cluster: &Cluster, tells_ttls: bool) {
+    let line = |n| format!("{}\n", json!({ "key": format!("p/m{n:04}"), "value": "" }));
+    printed(
+        &ctl(
+            cluster,
+            &[1],
+            &["import", "-"],
+            &String::from_iter((0..3000).map(line)),
+        ),
+        0,
+    );
+    let (address, is_done) = (cluster.address(1), AtomicBool::new(false));
+    let moved = |n: u32| format!("p/{}{n}", ["a", "z"][n as usize % 2]);
+    let transfer = |n: u32| {
+        let batch = json!({
+            "set": [
+                {"key": "p/a", "value": n.to_string(), "ttl": 600},
+                {"key": "p/z", "value": n.to_string()},
+                {"key": moved(n), "value": "", "ttl": 1000 + n},
+            ],
+            "delete": [moved(n - 1)],
+        });
+        assert_eq!(
+            request_with_retry(address, "POST", "/api/kv", Some(&batch)).status,
+            200
+        );
+    };
+    transfer(1);
+    let commands = [
+        &["export", "-", "--prefix=p/"][..],
+        &["list", "--json"],
+        &["list", "--keys-only"],
+    ];
+    let [export, list, keys] = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            (2..)
+                .take_while(|_| !is_done.load(Ordering::Relaxed))
+                .for_each(transfer)
+        });
+        let outputs = commands.map(|command| ctl(cluster, &[1], command, ""));
+        is_done.store(true, Ordering::Relaxed);
+        outputs.map(|output| printed(&output, 0))
+    });
+    assert_eq!(keys.lines().count(), 3003);
+    for lines in [export, list] {
+        let rows = Vec::from_iter(lines.lines().map(|line| line.parse::<Value>().unwrap()));
+        assert!(rows.len() == 3003 && rows.is_sorted_by_key(|row| row["key"].as_str()));
+        let row = |key: &str| rows.iter().find(|row| row["key"] == key).unwrap();
+        let n: u32 = rows[0]["value"].as_str().unwrap().parse().unwrap();
+        assert_eq!(row("p/a")["ttl"], 600);
+        assert_eq!(*row("p/z"), json!({"key": "p/z", "value": n.to_string()}));
+        assert!(row(&moved(n))["ttl"] == 1000 + n || !tells_ttls);
+    }
+}
+
+#[test]
+fn an_export_and_a_list_are_of_one_moment_while_batches_are_written() {
+    for backend in ["sqlite", "redb", "memory"] {
+        assert_listings_are_of_one_moment(&Cluster::all(&[backend]), true);
+    }
+}
+
+#[test(slow)]
+fn an_export_from_the_previous_release_is_of_one_moment() {
+    let Some(previous) = previous_release() else {
+        return;
+    };
+    let mut cluster = Cluster::new(&["sqlite"]);
+    cluster.program = previous;
+    assert_listings_are_of_one_moment(&cluster.started(), false);
 }
 
 #[test(slow)]

@@ -210,17 +210,10 @@ fn a_ttl_survives_every_copy_or_the_copy_says_that_it_does_not() {
     for command in ["wait-migration", "compact", "backup backup.db"] {
         ctl(&format!("--endpoint={address} {command}"));
     }
-    assert!(
-        ctl(&format!("--endpoint={address} export keys"))
-            .err
-            .contains("1 keys have a ttl")
-    );
-    assert!(
-        ctl(&format!("--endpoint={address} import keys"))
-            .err
-            .contains("never expire")
-    );
-    assert_eq!(ttl(address), None);
+    ctl(&format!("--endpoint={address} export keys"));
+    let imported = ctl(&format!("--endpoint={address} import keys"));
+    assert!(imported.err.contains("1 key will expire"), "{imported:?}");
+    assert_eq!(ttl(address), Some(600));
     ctl(&format!("--endpoint={address} import keys --keep-ttl"));
     assert!(ttl(address) == Some(600) && digest(address) != first);
     node.stop().with(0);

@@ -70,6 +70,9 @@ fn a_watch_from_a_read_gets_exactly_the_changes_since() {
             watch(address, &format!("key=a/old&after={after}")).json()["changes"],
             json!([removal])
         );
+        let target = format!("prefix=a/&after=0&until={index}");
+        let caught_up = watch(address, &target).json();
+        assert_eq!(caught_up["changes"], json!([removal, all["changes"][0]]));
         assert_eq!(
             watch(address, "wait=0").json(),
             json!({"index": index, "changes": []})

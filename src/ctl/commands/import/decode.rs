@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::rows::{ImportFormat, ImportRow};
 use crate::ctl::error::CtlError;
-use crate::format::limits;
+use crate::format::limits::{self, InvalidWrite};
 use crate::format::wire::api::requests::Pair;
 
 /// What becomes of the rows.
@@ -21,7 +21,6 @@ pub(super) enum Decoded {
 pub(super) struct RowDecoder<'a> {
     format: Option<ImportFormat>,
     take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
-    with_attributes: u64,
 }
 
 impl<'a> RowDecoder<'a> {
@@ -29,59 +28,70 @@ impl<'a> RowDecoder<'a> {
         format: Option<ImportFormat>,
         take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
     ) -> Self {
-        Self {
-            format,
-            take,
-            with_attributes: 0,
-        }
+        Self { format, take }
     }
 
-    /// Says what was left out. `is_partial` is what the file says of itself.
+    /// `is_partial` is what the file says of itself.
     pub(super) fn finish(mut self, is_partial: bool) -> Result<(), CtlError> {
         if is_partial {
             self.note(
                 "warning: etcd had more keys than this file holds; export them without --limit",
             )?;
         }
-        match self.with_attributes {
-            0 => Ok(()),
-            keys => self.note(&format!(
-                "warning: {keys} keys had a lease, a lock or flags, which are not imported: these keys never expire"
-            )),
-        }
+        Ok(())
     }
 
     fn note(&mut self, text: &str) -> Result<(), CtlError> {
         (self.take)(Decoded::Note(text.to_owned()))
     }
 
-    pub(super) fn add(&mut self, row: ImportRow) -> Result<(), CtlError> {
-        let (format, place) = (self.format.or(row.marked_by).unwrap_or_default(), row.place);
-        self.with_attributes += u64::from(row.has_attributes && row.marked_by.is_some());
+    pub(super) fn add(&mut self, mut row: ImportRow) -> Result<(), CtlError> {
+        let (place, flags) = (row.place, row.flags.take());
+        let pair = match self.pair_of(row) {
+            Ok(pair) => pair,
+            Err(reason) => {
+                let skipped = format!("{place} cannot be imported: {reason}");
+                return (self.take)(Decoded::Skipped(skipped));
+            }
+        };
+        if let Some(flags) = flags {
+            let key = &pair.key;
+            self.note(&format!(
+                "warning: {key:?} is imported without its flags, {flags}"
+            ))?;
+        }
+        (self.take)(Decoded::Pair(pair))
+    }
+
+    /// The error is why the row cannot be imported.
+    fn pair_of(&self, row: ImportRow) -> Result<Pair, String> {
+        let format = self.format.or(row.marked_by).unwrap_or_default();
+        let key = text_of(row.key, format == ImportFormat::Etcd)
+            .map_err(|reason| format!("its key {reason}"))?;
+        match (row.ttl, row.expires_by) {
+            (Some(0), _) => return Err(format!("for {key:?}, {}", InvalidWrite::Ttl)),
+            (None, Some(field)) => {
+                return Err(format!(
+                    "{key:?} has a lease, a lock or an expiry time (field {field:?}), and would become \
+                     permanent; to import the key, give its row a \"ttl\" or remove that field"
+                ));
+            }
+            _ => {}
+        }
         // etcd leaves out an empty value, and Consul's API gives null.
         let is_foreign = row.marked_by.is_some() || format != ImportFormat::Json;
         let value = match row.value {
-            Some(Value::Null) if is_foreign => Ok(String::new()),
-            None if is_foreign => Ok(String::new()),
+            Some(Value::Null) | None if is_foreign => Ok(String::new()),
             None => Err("is missing".to_owned()),
             Some(value) => text_of(value, format != ImportFormat::Json),
         };
-        let reason = match (text_of(row.key, format == ImportFormat::Etcd), value) {
-            (Err(reason), _) => format!("its key {reason}"),
-            (Ok(key), Err(reason)) => format!("the value of {key:?} {reason}"),
-            (Ok(key), Ok(value)) => match limits::check_pair(&key, &value) {
-                Ok(()) => {
-                    return (self.take)(Decoded::Pair(Pair {
-                        key,
-                        value,
-                        ttl: row.ttl,
-                    }));
-                }
-                Err(invalid) => invalid.to_string(),
-            },
-        };
-        let skipped = format!("{place} cannot be imported: {reason}");
-        (self.take)(Decoded::Skipped(skipped))
+        let value = value.map_err(|reason| format!("the value of {key:?} {reason}"))?;
+        limits::check_pair(&key, &value).map_err(|invalid| invalid.to_string())?;
+        Ok(Pair {
+            key,
+            value,
+            ttl: row.ttl,
+        })
     }
 }
 

@@ -6,8 +6,8 @@
 //! - `unsupported_formats`: names a file that is not JSON.
 //! - `writer`: sorts the pairs, and sends them in batches.
 //!
-//! A row whose key or value cannot be written is named and skipped, and the import fails after it
-//! has written the others. What is no row at all ends the import, after the rows before it.
+//! A row that cannot be written, or whose key would lose its lease, is named and skipped, and the import
+//! fails after it has written the others. What is no row at all ends the import, after the rows before it.
 
 mod decode;
 mod rows;
@@ -35,14 +35,13 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
-use crate::format::limits::InvalidWrite;
 use crate::input::standard_stream;
 
-/// How much of a file is read to tell whether it is like an export.
-const SAMPLE_BYTES: usize = 1 << 20;
+/// A pipe with less than this needs no temporary file.
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// A file, after the part of it that was read already.
-type ImportInput = io::Chain<Cursor<Vec<u8>>, File>;
+type ImportInput = io::Chain<Cursor<Vec<u8>>, io::Take<File>>;
 
 /// Options of `aspenctl import`.
 #[derive(Args, Debug)]
@@ -53,10 +52,9 @@ pub(crate) struct ImportOptions {
     /// The format of the file [default: detected from the fields of its rows]
     #[arg(long, ignore_case = true)]
     format: Option<ImportFormat>,
-    /// Let keys expire after the seconds in their field "ttl", as export writes it
-    // Not the default: in other files, such as those of DNS records, that field is not about the key.
-    #[arg(long)]
-    keep_ttl: bool,
+    /// No effect: TTLs are always kept
+    #[arg(long = "keep-ttl")]
+    _keep_ttl: bool,
 }
 
 #[allow(clippy::disallowed_methods)] // the file may be a pipe, and is only read
@@ -74,29 +72,39 @@ pub(crate) fn import(
         false => (File::open(path), path),
     };
     let file = file.map_err(CtlError::file("read", name))?;
-    // A pipe has no length.
-    let length = file.metadata().ok().map(|it| it.len()).filter(|it| *it > 0);
+    let length = file
+        .metadata()
+        .ok()
+        .filter(|it| it.is_file())
+        .map(|it| it.len());
     // Even an empty file is not imported into two clusters.
     client.responding()?;
-    let (input, format) = match options.format {
-        None => surveyed(file, name)?,
-        given => (Cursor::default().chain(file), given),
+    let (input, survey) = surveyed(file, name)?;
+    let refusal = |reason: &str| {
+        CtlError::Data(format!(
+            "nothing is imported, because {} {reason}",
+            name.display()
+        ))
     };
+    match length {
+        _ if !survey.is_blank => {}
+        // The export of no keys is such a file.
+        Some(_) => output::stderr_line(&format!("aspenctl: warning: {} is empty", name.display())),
+        None => return Err(refusal("is empty; has the command before the pipe failed?")),
+    }
+    let verdict = survey
+        .verdict(options.format)
+        .map_err(|reason| refusal(&reason))?;
+    if let Some(note) = verdict.note {
+        output::stderr_line(&format!("aspenctl: {note}"));
+    }
     let bar = progress::bytes(length);
-    let (mut writer, mut skipped) = (SortingWriter::new(client), 0_u64);
-    let mut dropped_ttls = 0;
-    let read = read(bar.wrap_read(input), format, &mut |decoded| {
+    let mut writer = SortingWriter::new(client, survey.has_ttl);
+    let (mut skipped, mut expiring) = (0_u64, 0_u64);
+    let read = read(bar.wrap_read(input), verdict.format, &mut |decoded| {
         let text = match decoded {
-            Decoded::Pair(pair) if options.keep_ttl && pair.ttl == Some(0) => {
-                skipped += 1;
-                format!(
-                    "{:?} cannot be imported: its {}",
-                    pair.key,
-                    InvalidWrite::Ttl
-                )
-            }
-            Decoded::Pair(mut pair) => {
-                dropped_ttls += u64::from(pair.ttl.take_if(|_| !options.keep_ttl).is_some());
+            Decoded::Pair(pair) => {
+                expiring += u64::from(pair.ttl.is_some());
                 return writer.add(pair);
             }
             Decoded::Note(text) => text,
@@ -113,9 +121,11 @@ pub(crate) fn import(
     }
     let imported = writer.flush()?;
     bar.finish_and_clear();
-    if dropped_ttls > 0 {
+    // In other files than exports, such as those of DNS records, that field may not be about the key.
+    if expiring > 0 {
         output::stderr_line(&format!(
-            "aspenctl: warning: {dropped_ttls} keys had a ttl, and never expire; --keep-ttl imports it"
+            "aspenctl: {} will expire after the seconds in the field \"ttl\", counted from now",
+            output::keys(expiring)
         ));
     }
     let file = name.display();
@@ -125,9 +135,7 @@ pub(crate) fn import(
             imported,
             source: Box::new(CtlError::file("read", name)(error)),
         }),
-        Err(RowsError::OtherFormat(what)) => Err(CtlError::Data(format!(
-            "nothing is imported, because {file} {what}"
-        ))),
+        Err(RowsError::OtherFormat(what)) => Err(refusal(&what)),
         Err(RowsError::Invalid(place, reason)) => Err(CtlError::Data(format!(
             "{place} of {file} {reason}; the {imported} keys before it are imported"
         ))),
@@ -140,45 +148,42 @@ pub(crate) fn import(
     }
 }
 
-/// Finds the format of `file`. The rows of etcd and Consul are all read for that, so those of a pipe
-/// rest in a temporary file.
-fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, Option<ImportFormat>), CtlError> {
-    let (failed, mut start) = (|| CtlError::file("read", name), Vec::new());
+/// Reads all rows of `file`, and returns it ready to be read again. For that, the rows of a pipe rest in
+/// a temporary file.
+fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, RowSurvey), CtlError> {
+    let (failed, mut start) = (CtlError::file("read", name), Vec::new());
     (&file)
-        .take(SAMPLE_BYTES as u64)
+        .take(BUFFER_BYTES as u64)
         .read_to_end(&mut start)
-        .map_err(failed())?;
-    let mut found = survey(&start[..]);
-    if start.len() == SAMPLE_BYTES && !found.is_plain() {
-        if file.stream_position().is_err() {
-            let mut spool = spool::create(&spool::temporary_place())?;
-            let copied = io::copy(&mut file, &mut spool.file).and_then(|_| spool.file.rewind());
-            let copy = copied.and_then(|()| spool.file.try_clone());
-            file = copy.map_err(CtlError::file("save the input as", &spool.path))?;
-        }
-        let rest = file.stream_position().map_err(failed())?;
-        found = survey(start.chain(&file));
-        file.seek(io::SeekFrom::Start(rest)).map_err(failed())?;
+        .map_err(failed)?;
+    if start.len() < BUFFER_BYTES {
+        // A terminal or a named pipe may give more after its end, which the survey has not seen.
+        let found = survey(&start[..]);
+        return Ok((Cursor::new(start).chain(file.take(0)), found));
     }
-    let verdict = found.verdict().map_err(|ambiguity| {
-        CtlError::Data(format!(
-            "nothing is imported, because {} {ambiguity}",
-            name.display()
-        ))
-    })?;
-    if let Some(note) = verdict.note {
-        output::stderr_line(&format!("aspenctl: {note}"));
+    if file.stream_position().is_err() {
+        let mut spool = spool::create(&spool::temporary_place())?;
+        let copy = spool.file.try_clone();
+        let failed = CtlError::file("save the input as", &spool.path);
+        io::copy(&mut file, &mut spool.file)
+            .and_then(|_| spool.file.rewind())
+            .map_err(failed)?;
+        file = copy.map_err(failed)?;
     }
-    Ok((Cursor::new(start).chain(file), verdict.format))
+    let rest = file.stream_position().map_err(failed)?;
+    let found = survey(start.chain(&file));
+    file.seek(io::SeekFrom::Start(rest)).map_err(failed)?;
+    Ok((Cursor::new(start).chain(file.take(u64::MAX)), found))
 }
 
 /// Of the rows up to the first fault. The import meets that fault again, and reports it.
 fn survey(input: impl Read) -> RowSurvey {
     let mut survey = RowSurvey::default();
-    let _ = rows::read(input, &mut |row| {
+    let read = rows::read(input, &mut |row| {
         survey.add(&row);
         Ok(())
     });
+    survey.is_blank = read.is_ok_and(|file| !file.has_json);
     survey
 }
 
@@ -205,7 +210,7 @@ fn read(
                 .map_or(error, RowsError::OtherFormat))
         }
         read => {
-            let is_partial = matches!(read, Ok(true));
+            let is_partial = read.as_ref().is_ok_and(|file| file.is_partial);
             decoder.finish(is_partial).map_err(RowsError::Taking)?;
             read.map(drop)
         }
@@ -215,13 +220,10 @@ fn read(
 /// The pairs that an import of `file` would write, with this value of `--format`.
 #[cfg(feature = "fuzzing")]
 pub fn imported_pairs(file: &[u8], format: Option<&str>) -> Vec<(String, String)> {
-    let format = match format {
-        Some(name) => clap::ValueEnum::from_str(name, false).map(Some),
-        None => survey(file).verdict().map(|verdict| verdict.format),
-    };
+    let given = format.and_then(|name| clap::ValueEnum::from_str(name, false).ok());
     let mut pairs = Vec::new();
-    if let Ok(format) = format {
-        let _ = read(file, format, &mut |decoded| {
+    if let Ok(verdict) = survey(file).verdict(given) {
+        let _ = read(file, verdict.format, &mut |decoded| {
             if let Decoded::Pair(pair) = decoded {
                 pairs.push((pair.key, pair.value));
             }

@@ -17,6 +17,9 @@ const EXPECTED: &str = r#"{"key":..,"value":..}"#;
 const WITHOUT_KVS: &str = "etcd has counted or watched keys here, and not listed them; import the \
                            output of `etcdctl get \"\" --prefix -w json`";
 
+/// The flags of the keys of Consul's locks and semaphores. `consul kv export` leaves out their session.
+const CONSUL_LOCK_FLAGS: [u64; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
+
 /// Which parts of a row are in base64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum ImportFormat {
@@ -56,8 +59,13 @@ pub(super) struct ImportRow {
     pub(super) ttl: Option<u32>,
     /// The system whose own fields the row has.
     pub(super) marked_by: Option<ImportFormat>,
-    /// Whether it has a lease of etcd, or flags or a lock of Consul.
-    pub(super) has_attributes: bool,
+    /// The field which says that the key is not permanent, such as etcd's `lease` or Consul's `Session`.
+    pub(super) expires_by: Option<String>,
+    /// Consul's flags, unless they are 0.
+    pub(super) flags: Option<Value>,
+    /// Consul's, unless they are the default.
+    pub(super) namespace: Option<Value>,
+    pub(super) partition: Option<Value>,
     /// Whether it is written `["key", "value"]`.
     pub(super) is_tuple: bool,
     /// Whether it has `Key`, as Consul's API writes it.
@@ -78,8 +86,17 @@ pub(super) enum RowsError {
 
 type TakeRow<'a> = &'a mut dyn FnMut(ImportRow) -> Result<(), CtlError>;
 
-/// Calls `take` for every row. Returns whether the file says that it has only a part of the keys.
-pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<bool, RowsError> {
+/// What a file says beside its rows.
+#[derive(Default)]
+pub(super) struct FileSummary {
+    /// Whether it has any JSON, if only `[]`.
+    pub(super) has_json: bool,
+    /// Whether it says that it has only a part of the keys.
+    pub(super) is_partial: bool,
+}
+
+/// Calls `take` for every row.
+pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<FileSummary, RowsError> {
     let line = Cell::new(1);
     let mut walk = RowWalk {
         take,
@@ -88,7 +105,7 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<bool, RowsErro
         depth: 0,
         in_etcd_response: false,
         open_row: None,
-        is_partial: false,
+        summary: FileSummary::default(),
         failure: None,
     };
     let read = (|| {
@@ -98,13 +115,14 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<bool, RowsErro
             is_at_line_end: false,
         };
         while text.skip_to_value().map_err(serde_json::Error::io)? {
+            walk.summary.has_json = true;
             // An object or an array ends with its own last byte, so nothing is read beyond it.
             walk.deserialize(&mut serde_json::Deserializer::from_reader(&mut text))?;
         }
         Ok(())
     })();
     read.map_err(|error| walk.explain(error))?;
-    Ok(walk.is_partial)
+    Ok(walk.summary)
 }
 
 /// Gives one byte at a time, as the parser asks for them, and knows the line of the last one.
@@ -172,7 +190,7 @@ struct RowWalk<'a> {
     depth: u32,
     in_etcd_response: bool,
     open_row: Option<RowPlace>,
-    is_partial: bool,
+    summary: FileSummary,
     /// The error of `take`, which serde's error cannot carry.
     failure: Option<CtlError>,
 }
@@ -298,7 +316,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 }
                 "count" | "events" => tells_of_keys |= is_set(&fields.next_value()?),
                 "more" if is_etcd_response => {
-                    self.is_partial |= fields.next_value::<Value>()? == true
+                    self.summary.is_partial |= fields.next_value::<Value>()? == true
                 }
                 "create_revision" | "mod_revision" | "createrevision" | "modrevision" => {
                     fields.next_value::<IgnoredAny>()?;
@@ -309,11 +327,22 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                     let number = fields.next_value::<Value>()?;
                     if !(number.is_array() || number.is_object() || number.is_boolean()) {
                         row.marked_by.get_or_insert(ImportFormat::Consul);
-                        row.has_attributes |= lower_case == "flags" && is_set(&number);
+                        if lower_case == "flags" && is_set(&number) {
+                            if is_lock_flag(&number) {
+                                row.expires_by.get_or_insert(name);
+                            }
+                            row.flags = Some(number);
+                        }
                     }
                 }
                 "ttl" => row.ttl = fields.next_value::<Option<Value>>()?.map(seconds_or_zero),
-                "lease" | "session" => row.has_attributes |= is_set(&fields.next_value()?),
+                "namespace" => row.namespace = unless_default(fields.next_value()?),
+                "partition" => row.partition = unless_default(fields.next_value()?),
+                lifetime if is_lifetime(lifetime) => {
+                    if is_set(&fields.next_value()?) {
+                        row.expires_by = Some(name);
+                    }
+                }
                 _ => {
                     fields.next_value::<IgnoredAny>()?;
                     other_field.get_or_insert(name);
@@ -342,7 +371,25 @@ fn seconds_or_zero(field: Value) -> u32 {
 }
 
 fn is_set(field: &Value) -> bool {
-    !(field.is_null() || *field == 0.0 || field == "0" || field == "")
+    !(field.is_null() || *field == 0.0 || field == "0" || field == "" || *field == false)
+}
+
+/// Whether a field of this name ties a key to a lease, a session or a point in time.
+fn is_lifetime(name: &str) -> bool {
+    ["lease", "lease_id", "leaseid", "session"].contains(&name) || name.starts_with("expir")
+}
+
+/// Compares floats, because older versions of jq round every number to one.
+#[allow(clippy::cast_precision_loss)]
+fn is_lock_flag(field: &Value) -> bool {
+    let number = field.as_f64().or_else(|| field.as_str()?.parse().ok());
+    CONSUL_LOCK_FLAGS
+        .iter()
+        .any(|flag| number == Some(*flag as f64))
+}
+
+fn unless_default(field: Value) -> Option<Value> {
+    Some(field).filter(|name| is_set(name) && name != "default")
 }
 
 /// What is wrong with an object that has no key, but perhaps `other_field`.

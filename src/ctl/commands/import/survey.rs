@@ -1,8 +1,11 @@
-//! Judges a file before its first key is written: whether its rows are in base64, or leave a doubt.
+//! Judges a file before its first key is written: whether its rows are in base64, have TTLs, or leave
+//! a doubt.
 //!
 //! The fields of a row say where it comes from, but not whether jq has decoded it since. Its texts
 //! must agree with those fields. They alone never cause a decoding: what `export` has written must
 //! come back as it was.
+
+use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -68,6 +71,12 @@ pub(super) struct RowSurvey {
     has_array: bool,
     has_tuple: bool,
     has_capitals: bool,
+    /// The namespace of the first row, and the first row that has another one.
+    namespace: Option<String>,
+    other_namespace: Option<(RowPlace, String)>,
+    pub(super) has_ttl: bool,
+    /// Whether the file has no JSON at all.
+    pub(super) is_blank: bool,
 }
 
 /// How the rows are to be read.
@@ -85,6 +94,12 @@ impl RowSurvey {
         self.has_array |= row.place.row.is_some();
         self.has_tuple |= row.is_tuple;
         self.has_capitals |= row.has_capitals;
+        self.has_ttl |= row.ttl > Some(0);
+        let namespace = namespace_of(row);
+        if *self.namespace.get_or_insert_with(|| namespace.to_string()) != namespace {
+            self.other_namespace
+                .get_or_insert((row.place, namespace.into()));
+        }
         let [keys, values] = match row.marked_by {
             Some(_) => &mut self.marked,
             None => &mut self.unmarked,
@@ -94,13 +109,22 @@ impl RowSurvey {
         values.add(row.value.as_ref(), row.place);
     }
 
-    /// Whether the rows so far are like those of `export`, so that later ones need not be awaited.
-    pub(super) fn is_plain(&self) -> bool {
-        self.rows > 0 && self.origin.is_none()
-    }
-
-    /// The error is the ambiguity and its remedy, as the rest of a sentence about the file.
-    pub(super) fn verdict(&self) -> Result<ImportVerdict, String> {
+    /// `given` is the value of `--format`. The error is the ambiguity and its remedy, as the rest of a
+    /// sentence about the file.
+    pub(super) fn verdict(&self, given: Option<ImportFormat>) -> Result<ImportVerdict, String> {
+        if let (Some(first), Some((place, other))) = (&self.namespace, &self.other_namespace) {
+            return Err(format!(
+                "has keys of several namespaces, which could overwrite each other: {first}, and \
+                 {other} in {place}; import one namespace at a time, or move the namespace into the \
+                 key, as with `jq 'map(.key = (.namespace // \"default\") + \"/\" + .key | del(.namespace))'`"
+            ));
+        }
+        if given.is_some() {
+            return Ok(ImportVerdict {
+                format: given,
+                note: None,
+            });
+        }
         let (name, note) = match self.origin {
             Some(ImportFormat::Etcd) => ("etcd", "decoding the keys and values of etcd"),
             Some(_) => ("consul", "decoding the values of Consul"),
@@ -175,6 +199,18 @@ impl RowSurvey {
             _ => None,
         };
         Ok(ImportVerdict { format: None, note })
+    }
+}
+
+/// With Consul's partition, if there is one. In other files, that field does not set keys apart.
+fn namespace_of(row: &ImportRow) -> Cow<'static, str> {
+    let namespace = row.namespace.as_ref();
+    let namespace = namespace.map_or("\"default\"".into(), |name| name.to_string().into());
+    match (&row.partition, row.marked_by) {
+        (Some(partition), Some(ImportFormat::Consul)) => {
+            format!("{namespace} of partition {partition}").into()
+        }
+        _ => namespace,
     }
 }
 

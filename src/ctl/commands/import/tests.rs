@@ -6,8 +6,7 @@ use crate::input::encoding::Encoding;
 /// The pairs as `key=value`, and all that is said about `file`.
 fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {
     let (mut pairs, mut said) = (Vec::new(), Vec::new());
-    let format = match survey(file.as_ref()).verdict() {
-        _ if format.is_some() => format,
+    let format = match survey(file.as_ref()).verdict(format) {
         Err(ambiguity) => return (pairs, ambiguity),
         Ok(verdict) => {
             said.extend(verdict.note.map(str::to_owned));
@@ -215,11 +214,62 @@ fn a_file_that_leaves_a_doubt_gives_no_pair_and_names_the_option_that_settles_it
 fn what_an_import_leaves_out_is_said() {
     let file = r#"{"kvs":[{"key":"YQ==","lease":7},{"key":"Yg==","lease":0}],"more":true}"#;
     let (pairs, said) = outcome(file, Some(ImportFormat::Etcd));
-    assert_eq!(pairs, ["a=", "b="]);
+    assert_eq!(pairs, ["b="]);
     assert!(
-        said.contains("1 keys had a lease") && said.contains("--limit"),
+        said.contains("\"a\" has a lease") && said.contains("--limit"),
         "{said}"
     );
+    let (pairs, said) = outcome(r#"[{"key":"a","flags":42,"value":"YmFy"}]"#, None);
+    assert_eq!(pairs, ["a=bar"]);
+    assert!(
+        said.contains("\"a\" is imported without its flags, 42"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_key_that_would_become_permanent_is_skipped_and_named_unless_it_has_a_ttl() {
+    for fields in [
+        r#""key":"YQ==","mod_revision":2,"lease":7587869753155676000"#,
+        r#""key":"YQ==","mod_revision":2,"lease":"7587869753155676000""#,
+        r#""Key":"a","LockIndex":1,"Session":"adf4238a""#,
+        r#""key":"a","flags":3304740253564472344"#,
+        r#""key":"a","flags":3304740253564472300"#,
+        r#""key":"a","flags":16210313421097356768"#,
+        r#""key":"a","lease_id":7"#,
+        r#""key":"a","expiration":"2027-01-01T00:00:00Z""#,
+    ] {
+        let (pairs, said) = outcome(format!(r#"{{{fields},"value":""}}"#), None);
+        assert!(
+            pairs.is_empty() && said.contains("\"a\" has a lease"),
+            "{fields}: {said}"
+        );
+        let with_ttl = format!(r#"{{{fields},"value":"","ttl":60}}"#);
+        assert_eq!(outcome(with_ttl, None).0, ["a="]);
+    }
+}
+
+#[test]
+fn keys_of_several_namespaces_are_refused_in_any_format() {
+    let file = |first: &str, second: &str| {
+        let row = |fields| format!(r#"{{"key":"a","flags":0,"value":"YmFy",{fields}}}"#);
+        format!("[{},{}]", row(first), row(second))
+    };
+    for format in [None, Some(ImportFormat::Consul)] {
+        for (first, second) in [
+            (r#""namespace":"x""#, r#""namespace":"y""#),
+            (r#""other":0"#, r#""Namespace":"y""#),
+            (r#""partition":"x""#, r#""partition":"y""#),
+        ] {
+            let (pairs, said) = outcome(file(first, second), format);
+            assert!(
+                pairs.is_empty() && said.contains("\"y\" in row 2"),
+                "{said}"
+            );
+        }
+        let same = file(r#""other":0"#, r#""namespace":"default""#);
+        assert_eq!(outcome(same, format).0.len(), 2);
+    }
 }
 
 #[test]

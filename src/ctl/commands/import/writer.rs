@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ctl::commands::keys::{KEYS_PER_REQUEST, write_batch};
+use crate::ctl::commands::keys::{KEYS_PER_REQUEST, require_ttls, write_batch};
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::requests::Pair;
@@ -27,16 +27,19 @@ pub(super) struct SortingWriter<'a> {
     added: usize,
     /// How many of the added pairs are confirmed.
     imported: usize,
+    /// Whether the cluster has yet to show that it takes TTLs. Else an import could stop at its first one.
+    needs_ttls: bool,
 }
 
 impl<'a> SortingWriter<'a> {
-    pub(super) fn new(client: &'a Client) -> Self {
+    pub(super) fn new(client: &'a Client, needs_ttls: bool) -> Self {
         Self {
             client,
             window: BTreeMap::new(),
             bytes: 0,
             added: 0,
             imported: 0,
+            needs_ttls,
         }
     }
 
@@ -68,12 +71,16 @@ impl<'a> SortingWriter<'a> {
     }
 
     fn send(&mut self, batch: Vec<Pair>) -> Result<(), CtlError> {
-        if !batch.is_empty() {
-            let done = write_batch(self.client, batch, Vec::new());
-            let done = done.map_err(|error| CtlError::Import {
-                imported: self.imported,
+        if let Some(first) = batch.first() {
+            let imported = self.imported;
+            let failed = |error| CtlError::Import {
+                imported,
                 source: Box::new(error),
-            })?;
+            };
+            if std::mem::take(&mut self.needs_ttls) {
+                require_ttls(self.client, &first.key).map_err(failed)?;
+            }
+            let done = write_batch(self.client, batch, Vec::new()).map_err(failed)?;
             self.imported += done.set;
         }
         Ok(())

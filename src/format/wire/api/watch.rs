@@ -20,6 +20,9 @@ pub(crate) struct ChangedKey {
     /// Null if the key is removed.
     #[schema(required)]
     pub(crate) value: Option<String>,
+    /// Only with `until`: the ttl in seconds with which the key was written; absent if it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ttl: Option<u32>,
     /// Index of the entry in the Raft log that made this change.
     pub(crate) index: u64,
 }
