@@ -49,6 +49,23 @@ fn the_environment_file_and_a_drop_in_win_over_the_file_and_the_log_names_each()
 }
 
 #[test]
+fn a_start_closes_the_files_in_which_root_has_left_secrets_open() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let files =
+        "/etc/default/aspen-node /etc/aspen/config.toml /etc/credstore/aspen-node.http.admin_token";
+    host.ok(r#"sed -i '/^.cluster.$/a secret = "what-all-nodes-of-this-cluster-know"' /etc/aspen/config.toml"#);
+    host.ok(&format!(
+        "echo ASPEN_HTTP__TOKEN=a-token-that-is-long-enough-to-pass >>/etc/default/aspen-node
+         mkdir -p /etc/credstore; echo another-token-that-is-long-enough >/etc/credstore/aspen-node.http.admin_token
+         chown root: {files}; chmod 644 {files}; systemctl start aspen-node"
+    ));
+    let modes = host.ok(&format!("stat -c '%a %G' {files}"));
+    assert_eq!(modes, "640 root\n640 aspen\n640 root");
+}
+
+#[test]
 fn an_invalid_environment_variable_is_named_and_fails_the_unit_without_a_restart() {
     let Some(host) = Host::installed() else {
         return;

@@ -15,6 +15,10 @@ use crate::storage::log::{Log, LogError};
 /// Key of the [`Predecessors`], as JSON, in the log's metadata table.
 const PREDECESSORS: &str = "predecessors";
 
+/// No skip ahead reaches this index. The sources may be corrupt, and one flipped bit must not push the new
+/// cluster beyond what JavaScript can hold.
+const MAX_INDEX: u64 = 1 << 52;
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Predecessors {
     /// The IDs of the clusters whose data was in this node's place.
@@ -47,8 +51,14 @@ impl Predecessors {
 
     pub(crate) fn add(&mut self, other: Self) {
         self.clusters.extend(other.clusters);
-        self.index = self.index.max(other.index);
+        self.note_index(other.index);
         self.backup_of = self.backup_of.take().or(other.backup_of);
+    }
+
+    pub(crate) fn note_index(&mut self, index: u64) {
+        if index < MAX_INDEX {
+            self.index = self.index.max(index);
+        }
     }
 
     /// Whether this node has replaced `cluster`, which lists it as a member at `listed_at`.

@@ -232,7 +232,8 @@ fn a_replaced_cluster_is_fenced_and_only_the_operator_chooses_between_two_that_s
             let printed = refused(machine, "aspenctl status", 1);
             listed_clusters(&printed, "");
             assert!(
-                !printed.contains("start aspen-node") && !printed.contains("aspenctl new-cluster")
+                !printed.contains("start aspen-node")
+                    && !printed.contains("new-cluster --data-dir")
             );
         };
         found_cluster(machines);

@@ -14,10 +14,6 @@ use crate::migration::summary::stored_identity;
 use crate::raft::Predecessors;
 use crate::statefile::reader::{FileRole, Metadata, Source};
 
-/// No skip ahead reaches this index. The files may be corrupt, and one flipped bit must not push the new
-/// cluster beyond what JavaScript can hold.
-const MAX_INDEX: u64 = 1 << 52;
-
 /// The predecessors of a cluster that is restored from `backup` in the place of `dir`. Fails if nothing
 /// tells to which index that cluster can safely skip ahead.
 pub(crate) fn predecessors(dir: &DataDir, backup: &Path) -> Result<Predecessors, CtlError> {
@@ -49,10 +45,9 @@ fn of_files_in(dir: &DataDir) -> Predecessors {
     let identity = stored_identity(dir).map(|identity| identity.cluster_id);
     found.clusters.extend(identity.or(state.cluster));
     let positions = [log.and_then(|log| log.last), state.last_applied];
-    let indexes = positions.into_iter().flatten().map(|it| it.index);
-    found.index = indexes
-        .filter(|index| *index < MAX_INDEX)
-        .fold(found.index, u64::max);
+    for position in positions.into_iter().flatten() {
+        found.note_index(position.index);
+    }
     found
 }
 
