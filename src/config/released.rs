@@ -335,6 +335,7 @@ impl From<&HttpSettings> for HttpSection {
         Self {
             listen: http.listen,
             insecure: http.insecure,
+            open_keys: false,
             max_connections: http.max_connections,
             tls_certificate: http.tls_certificate.clone(),
             tls_key: http.tls_key.clone(),

@@ -76,6 +76,9 @@ pub(crate) struct HttpSection {
     /// Whether the API may listen without TLS or without a token on an address that other machines
     /// reach.
     pub(crate) insecure: bool,
+    /// Whether requests without a token may use all routes for keys, unless a token for keys is set.
+    #[serde(default)]
+    pub(crate) open_keys: bool,
     /// The maximum number of open connections, from 1 to `MAX_CONNECTIONS`.
     pub(crate) max_connections: u64,
     /// The certificate's file. It is set if and only if `tls_key` is set.
@@ -101,10 +104,12 @@ impl HttpSection {
         self.tls_certificate.as_deref().zip(self.tls_key.as_deref())
     }
 
-    /// Whether a running listener with these settings needs a restart to apply `newer`. If so, the
-    /// listener must apply no part of `newer`. For example, `newer` may move the API to a loopback
-    /// address and remove the tokens. Removing only the tokens would leave the old address
-    /// unprotected.
+    /// Whether `token` or a client is set. Keys then always need a token.
+    pub(crate) fn has_token_for_keys(&self) -> bool {
+        self.token.is_some() || self.second_token.is_some() || !self.clients.is_empty()
+    }
+
+    /// Whether a running listener with these settings needs a restart to apply all of `newer`.
     pub(crate) fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let restart_only = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
         restart_only(self) != restart_only(newer)

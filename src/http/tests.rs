@@ -33,7 +33,9 @@ use crate::storage::disk_reserve::Free;
 fn router(app: AppState) -> Router {
     let http = r#"{"listen": "127.0.0.1:1", "insecure": false, "max_connections": 1}"#;
     let (access, _) = ListenerAccess::new(&serde_json::from_str(http).unwrap()).unwrap();
-    let caller = access.auth().admit(None, None).unwrap();
+    let caller = access
+        .auth()
+        .caller(None, super::access::rights::Origin::Owner);
     super::router(app).layer(axum::Extension(caller))
 }
 

@@ -1,5 +1,7 @@
-//! What the listeners for clients and for peers share: certificates, and how a connection closes.
+//! What the listeners for clients and for peers share: certificates, how a connection closes,
+//! and which user has opened it.
 //! It uses `os`, `fs` and `input`.
 
 pub mod certificate;
 pub mod lingering_close;
+pub(crate) mod local_peer;

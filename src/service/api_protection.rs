@@ -43,7 +43,7 @@ pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProte
         roles.insert(name, role);
     }
     ApiProtection {
-        has_tls: http.tls().is_some(),
+        has_tls: access.tls().is_some(),
         are_keys_open: access.auth().are_keys_open(),
         roles,
         tokens,

@@ -188,7 +188,10 @@ impl Testbed {
             Net::Relays(..) => launch,
             Net::Namespaces(spaces) => {
                 let through = spaces.nsenter_command(id);
-                let launch = launch.reaching_other_hosts();
+                let launch = launch
+                    .reaching_other_hosts()
+                    .env("ASPEN_HTTP__ADMIN_TOKEN", common::client::REMOTE_TOKEN)
+                    .env("ASPEN_HTTP__OPEN_KEYS", "true");
                 launch.wrapped_in(&through.iter().map(String::as_str).collect::<Vec<_>>())
             }
         }

@@ -152,8 +152,7 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
             let nodes = IDS.map(|id| format!("--endpoint=http://{}", api(id)));
             let mut command = Command::new(ctl_program());
             command.args(nodes).arg("rolling-restart");
-            let command = command.args(["--timeout", "60", "--restart", restart]);
-            finished(&command.output().unwrap())
+            as_admin(command.args(["--timeout", "60", "--restart", restart]))
         };
         // In the place of ssh: a node at 10.0.0.N is on the machine node-N.
         cluster.install_migrate_command();
@@ -183,6 +182,14 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
         assert_eq!(run.code, 69, "{run:?}");
         assert!(!run.out.contains("not reached\n"), "{run:?}");
     });
+}
+
+/// Runs `aspenctl` with the cluster's admin token.
+fn as_admin(command: &mut Command) -> common::Run {
+    let dir = common::fixture::scratch();
+    std::fs::write(dir.join("token"), common::client::REMOTE_TOKEN).unwrap();
+    command.arg("--token-file").arg(dir.join("token"));
+    finished(&command.output().unwrap())
 }
 
 /// The guide's step that triggers a leader election. Returns the new leader. On a busy machine
@@ -256,12 +263,7 @@ fn a_rolling_migration_waits_for_the_switch_of_each_live_node() {
         );
         let mut command = Command::new(ctl_program());
         command.args(IDS.map(|id| format!("--endpoint=http://{}", api(id))));
-        let run = finished(
-            &command
-                .args(["rolling-migrate", "--restart", &restart])
-                .output()
-                .unwrap(),
-        );
+        let run = as_admin(command.args(["rolling-migrate", "--restart", &restart]));
         assert_eq!(run.code, 0, "{run:?}");
         IDS.into_iter().for_each(|id| assert_migrated(&cluster, id));
         assert_legacy_rows();

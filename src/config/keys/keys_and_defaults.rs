@@ -135,6 +135,13 @@ pub static KEYS: &[Key] = &[
         SettingKind::Bool,
         "Allows a non-loopback http.listen although TLS or http.token is missing.",
     )
+    .more("See [Requests without a token](../operate/security.md#requests-without-a-token).")
+    .with_default("false"),
+    Key::new(
+        "http.open_keys",
+        SettingKind::Bool,
+        "Lets anyone list, watch and change keys without a token, unless http.token or a client is set.",
+    )
     .with_default("false"),
     Key::new(
         "http.max_connections",
@@ -165,7 +172,7 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "http.admin_token",
         SettingKind::Token,
-        "The token that /admin needs; all other requests accept it too.",
+        "The token that /admin needs. All other requests accept it too, and it closes the keys.",
     )
     .secret(),
     Key::new(
@@ -276,7 +283,8 @@ pub static KEYS: &[Key] = &[
         "How many bytes of applied entries the Raft log keeps, so a slow peer needs no snapshot.",
     )
     .more("From 1MiB to 1TiB. Four times as much stays while a member gets a snapshot, and \
-         [less on a small disk](../operate/disk-space.md#how-much-space-a-node-needs).")
+         [less on a small disk](../operate/disk-space.md#how-much-space-a-node-needs). A single node \
+         also keeps [what a repair needs](../operate/backup.md#making-sure-that-a-repair-is-possible).")
     .with_default("256MiB"),
     Key::new(
         "raft.election_timeout_ms",
@@ -334,9 +342,8 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "migration.verify",
         SettingKind::Choice(Verify::NAMES),
-        "How much of a copy in redb is compared with its source: full, or sample.",
+        "Has no effect: with full and with sample, every row of a copy is compared with its source.",
     )
-    .more("A sample is the counts, the metadata and 100 rows. A copy in SQLite is always compared in full.")
     .with_default("full"),
     Key::new(
         "log.filter",

@@ -1,7 +1,7 @@
 //! Reads secrets from systemd's credentials (`LoadCredential=`).
 //!
-//! systemd passes them only at a start. So `aspenctl` leaves newer ones in a file that is named after
-//! that start, where a reload finds them, and no later start does.
+//! systemd passes them only at a start. So the unit has `aspenctl` leave newer or missing ones in a file
+//! that is named after that start, where no later start finds them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

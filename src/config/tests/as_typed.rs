@@ -219,10 +219,23 @@ fn a_setting_in_the_note_of_a_migration_is_refused() {
 }
 
 #[test]
-fn an_empty_variable_gets_a_warning_if_it_leaves_a_secret_or_the_data_directory_unset() {
+fn an_empty_variable_must_not_leave_a_secret_unset() {
+    for name in [
+        "ASPEN_HTTP__TOKEN",
+        "ASPEN_HTTP__ADMIN_TOKEN_FILE",
+        "ASPEN_CLUSTER__SECRET",
+    ] {
+        let error = Given::nothing().env(name, "").load().unwrap_err();
+        assert!(error.to_string().contains(name), "{error}");
+    }
+    let given = Given::file("http.token = '0123456789abcdef'");
+    given.env("ASPEN_HTTP__TOKEN", "").load().unwrap();
+}
+
+#[test]
+fn an_empty_variable_gets_a_warning_if_it_leaves_a_second_secret_or_the_data_directory_unset() {
     for (file, name, has_warning) in [
-        ("", "ASPEN_HTTP__TOKEN", true),
-        ("", "ASPEN_HTTP__TOKEN_FILE", true),
+        ("", "ASPEN_HTTP__SECOND_TOKEN", true),
         ("", "ASPEN_DATA_DIR", true),
         ("node.data_dir = 'a'", "ASPEN_DATA_DIR", false),
         ("", "RUST_LOG", false),

@@ -16,6 +16,7 @@ node.id                         = 2                # command line --node-id
 node.data_dir                   = "./data/node-2"  # default
 http.listen                     = "127.0.0.1:8080" # default
 http.insecure                   = false            # default
+http.open_keys                  = false            # default
 http.max_connections            = 2048             # default
 cluster.storage_backend         = "sqlite"         # environment ASPEN_STORAGE_BACKEND
 cluster.peer_listen             = "127.0.0.1:7000" # default
@@ -40,7 +41,7 @@ log.file                        = '/tmp/a "b".log' # environment ASPEN_LOG__FILE
 # http.tls_certificate is not set: The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.
 # http.tls_key is not set: The private key of http.tls_certificate, as PEM.
 # http.token is not set: The token for all paths but /, /health, /livez, /readyz and /admin; 16 to 128 characters.
-# http.admin_token is not set: The token that /admin needs; all other requests accept it too.
+# http.admin_token is not set: The token that /admin needs. All other requests accept it too, and it closes the keys.
 # http.second_token is not set: Accepted like http.token, during a token rotation.
 # http.second_admin_token is not set: Accepted like http.admin_token, during a token rotation.
 # cluster.secret is not set: The shared secret of the cluster, 32 to 128 characters, the same on all nodes.

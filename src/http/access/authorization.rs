@@ -16,7 +16,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use tokio::sync::watch;
 
 use super::refusals;
-use super::rights::{Permission, TokenRole, foreign_key};
+use super::rights::{OpenAccess, OpenKeys, Origin, Permission, TokenRole, allows, foreign_key};
 use crate::config::sections::HttpSection;
 use crate::config::settings::Secret;
 use crate::http::messages::error::{ApiError, Code};
@@ -32,9 +32,36 @@ fn sha256(bytes: &[u8]) -> Sha256 {
 #[derive(Default)]
 struct Tokens {
     roles: HashMap<Sha256, Arc<TokenRole>>,
-    /// The role of a request without a known token.
-    anybody: Option<TokenRole>,
+    open: OpenAccess,
     has_admin: bool,
+    /// `http.open_keys`
+    is_told_to_open_keys: bool,
+}
+
+impl Tokens {
+    fn are_keys_open(&self) -> bool {
+        self.open.keys != OpenKeys::Closed
+    }
+
+    /// Why a request without a known token is refused.
+    fn refusal(&self, permission: Permission<'_>, has_token: bool) -> ApiError {
+        if allows(self.open, None, Origin::Owner, Permission::Admin) && permission.is_for_admins() {
+            let message = "this node has no admin token, so only root and the node's user may \
+                           administer it, on its own machine and not through a proxy; for others, \
+                           set http.admin_token";
+            return ApiError::new(Code::Forbidden, message);
+        }
+        let is_open_locally = allows(self.open, None, Origin::Local, permission);
+        let message = match has_token {
+            _ if is_open_locally => {
+                "this request needs a token, or http.open_keys = true on the node: without either, \
+                 other machines can only get and set single keys"
+            }
+            true => "this request needs a token, and this node does not know the given one",
+            false => "this request needs a token: Authorization: Bearer TOKEN",
+        };
+        ApiError::new(Code::Unauthorized, message)
+    }
 }
 
 /// The tokens in effect. Until they are set, only the open paths are admitted.
@@ -42,8 +69,30 @@ struct Tokens {
 pub(crate) struct Auth(watch::Sender<Tokens>);
 
 impl Auth {
-    /// Replaces the tokens, also for requests under way.
+    /// Applies the settings of a start.
     pub(crate) fn set(&self, http: &HttpSection) {
+        self.replace(http, OpenAccess::of(http));
+    }
+
+    /// Replaces the tokens, also for requests under way. Removing a token opens nothing; only turning
+    /// on `http.open_keys` does, if `may_open_keys`. Returns whether a start would open more.
+    pub(crate) fn reload(&self, http: &HttpSection, may_open_keys: bool) -> bool {
+        let wanted = OpenAccess::of(http);
+        let mut open = wanted.limited_to(self.0.borrow().open);
+        if may_open_keys && http.open_keys && !self.0.borrow().is_told_to_open_keys {
+            open.keys = wanted.keys;
+        }
+        self.replace(http, open);
+        open != wanted
+    }
+
+    /// Refuses all requests without a known token, whatever the settings say.
+    pub(crate) fn close(&self) {
+        self.0
+            .send_modify(|tokens| tokens.open = OpenAccess::default());
+    }
+
+    fn replace(&self, http: &HttpSection, open: OpenAccess) {
         let mut roles = HashMap::new();
         let mut add = |tokens: [&Option<Secret>; 2], role: TokenRole| {
             let role = Arc::new(role);
@@ -64,50 +113,20 @@ impl Auth {
             TokenRole::Admin,
         );
         refusals::register(refusals::UNKNOWN);
-        // Not told from `roles`: both settings may have the same token.
-        let has_token = http.token.is_some() || http.second_token.is_some();
-        let are_keys_open = !has_token && http.clients.is_empty();
         self.0.send_replace(Tokens {
-            anybody: match roles.is_empty() {
-                true => Some(TokenRole::Admin),
-                false => are_keys_open.then_some(TokenRole::AllKeys),
-            },
-            has_admin: http.admin_token.is_some(),
             roles,
+            open,
+            has_admin: http.admin_token.is_some(),
+            is_told_to_open_keys: http.open_keys,
         });
     }
 
-    /// Whether a request without a token may read and write all keys.
+    /// Whether some requests without a token may read and write keys.
     pub(crate) fn are_keys_open(&self) -> bool {
-        self.0.borrow().anybody.is_some()
+        self.0.borrow().are_keys_open()
     }
 
-    /// Refuses a request whose token does not suffice for the `permission` of its path.
-    pub(crate) fn admit(
-        &self,
-        permission: Option<Permission<'_>>,
-        token: Option<&[u8]>,
-    ) -> Result<Caller, ApiError> {
-        let caller = self.caller(token);
-        if let Some(permission) = permission {
-            caller.require(permission)?;
-        }
-        Ok(caller)
-    }
-
-    /// Like [`Self::admit`], for a request whose sender does without the response. Its refusal is no
-    /// fault, so it is not logged or counted, unless its token is wrong, or missing where keys need one.
-    pub(crate) fn admit_probe(
-        &self,
-        permission: Permission<'_>,
-        token: Option<&[u8]>,
-    ) -> Result<Caller, ApiError> {
-        let caller = self.caller(token);
-        caller.decide(permission, true)?;
-        Ok(caller)
-    }
-
-    fn caller(&self, token: Option<&[u8]>) -> Caller {
+    pub(crate) fn caller(&self, token: Option<&[u8]>, origin: Origin) -> Caller {
         let is_known = |token| self.0.borrow().roles.contains_key(&sha256(token));
         let token = token.map(|token| match token {
             // The node removes the quotes that an environment file leaves. Its clients may not.
@@ -117,6 +136,7 @@ impl Auth {
         Caller {
             auth: self.clone(),
             token,
+            origin,
         }
     }
 }
@@ -126,6 +146,7 @@ impl Auth {
 pub(crate) struct Caller {
     auth: Auth,
     token: Option<Sha256>,
+    origin: Origin,
 }
 
 impl Caller {
@@ -138,30 +159,41 @@ impl Caller {
         self.decide(permission, false)
     }
 
-    fn decide(&self, permission: Permission<'_>, is_probe: bool) -> Result<(), ApiError> {
+    /// Whether the caller lacks `permission`, but would have it as the node's owner.
+    pub(crate) fn must_be_owner_for(&self, permission: Permission<'_>) -> bool {
+        permission.is_for_admins() && {
+            let tokens = self.auth.0.borrow();
+            self.role(&tokens).is_none() && allows(tokens.open, None, Origin::Owner, permission)
+        }
+    }
+
+    pub(crate) fn coming_from(self, origin: Origin) -> Self {
+        Self { origin, ..self }
+    }
+
+    /// The sender of a probe does without the response. So its refusal is no fault, and is not logged
+    /// or counted, unless its token is wrong, or missing where keys need one.
+    pub(crate) fn decide(
+        &self,
+        permission: Permission<'_>,
+        is_probe: bool,
+    ) -> Result<(), ApiError> {
         let tokens = self.auth.0.borrow();
         let role = self.role(&tokens);
-        if role
-            .or(tokens.anybody.as_ref())
-            .is_some_and(|it| it.allows(permission))
-        {
+        if allows(tokens.open, role, self.origin, permission) {
             return Ok(());
         }
         let Some(role) = role else {
-            let message = match self.token {
-                Some(_) => "this request needs a token, and this node does not know the given one",
-                None => "this request needs a token: Authorization: Bearer TOKEN",
-            };
-            let refusal = ApiError::new(Code::Unauthorized, message);
+            let refusal = tokens.refusal(permission, self.token.is_some());
             // A wrong token always counts: it may be a guess.
-            if is_probe && self.token.is_none() && tokens.anybody.is_some() {
+            if is_probe && self.token.is_none() && tokens.are_keys_open() {
                 return Err(refusal.uncounted());
             }
             refusals::record(refusals::UNKNOWN, "a token that this node knows");
             return Err(refusal);
         };
         let right = match permission {
-            Permission::Admin if !tokens.has_admin => {
+            _ if permission.is_for_admins() && !tokens.has_admin => {
                 "an admin token, and none is set; set http.admin_token and reload the node"
             }
             _ => permission.right(),
@@ -183,11 +215,12 @@ impl Caller {
         Err(refusal)
     }
 
-    /// Resolves once the caller does not have what it needs, as after a reload.
+    /// Resolves once a watcher does not have what it needs, as after a reload.
     pub(crate) async fn until_refused(&self, permission: Permission<'_>) -> ApiError {
         let mut reloads = self.auth.0.subscribe();
         loop {
-            if let Err(refusal) = self.require(permission) {
+            let admitted = self.require(Permission::SomeKeys);
+            if let Err(refusal) = admitted.and_then(|()| self.require(permission)) {
                 return refusal;
             }
             // The sender is `self.auth`, so the channel stays open.
@@ -257,7 +290,10 @@ mod tests {
             format!("Bearer {shown}").parse().unwrap(),
         );
         [Permission::SomeKeys, Permission::Admin].map(|permission| {
-            let refusal = auth.admit(Some(permission), bearer_token(&headers)).err();
+            let refusal = auth
+                .caller(bearer_token(&headers), Origin::Owner)
+                .require(permission)
+                .err();
             refusal.map_or(200, |it| it.code().status().as_u16())
         })
     }
@@ -268,7 +304,7 @@ mod tests {
         for (set, expected) in [
             (&[][..], [all; 3]),
             (&["token"], [none, [200, 403], none]),
-            (&["admin_token"], [[200, 401], [200, 401], all]),
+            (&["admin_token"], [none, none, all]),
             (&["token", "admin_token"], [none, [200, 403], all]),
         ] {
             assert_eq!(
@@ -288,8 +324,16 @@ mod tests {
         let auth = Auth::default();
         auth.set(&serde_json::from_value(http).unwrap());
         for permission in [Permission::SomeKeys, Permission::Monitor, Permission::Admin] {
-            assert!(auth.admit(Some(permission), None).is_err());
-            assert!(auth.admit(Some(permission), Some(b"same")).is_ok());
+            assert!(
+                auth.caller(None, Origin::Owner)
+                    .require(permission)
+                    .is_err()
+            );
+            assert!(
+                auth.caller(Some(b"same"), Origin::Remote)
+                    .require(permission)
+                    .is_ok()
+            );
         }
     }
 

@@ -41,31 +41,24 @@ impl ListenerAccess {
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
         }));
-        access.set_tokens_and_limit(settings);
+        access.0.auth.set(settings);
+        access.set_limit(settings);
         Ok((access, warnings))
     }
 
-    /// Applies the tokens and the connection limit of newer settings, and reads the certificate
-    /// again. Returns warnings as [`Self::new`] does. Other settings must equal those in use: see
-    /// [`Settings::changes_that_need_a_restart`](crate::config::Settings::changes_that_need_a_restart).
-    ///
-    /// # Errors
-    /// When the certificate or its key cannot be used; the current certificate then stays in use,
-    /// and the other settings are applied.
-    pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
-        self.reload_section(&settings.into())
-    }
-
-    pub(crate) fn reload_section(&self, settings: &HttpSection) -> Result<Vec<String>, TlsError> {
-        self.set_tokens_and_limit(settings);
+    /// Reads the certificate again. Returns warnings as [`Self::new`] does. After an error, the
+    /// current certificate stays in use.
+    pub(crate) fn reload_certificate(
+        &self,
+        settings: &HttpSection,
+    ) -> Result<Vec<String>, TlsError> {
         match (&self.0.tls, settings.tls()) {
             (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
             _ => Ok(Vec::new()),
         }
     }
 
-    fn set_tokens_and_limit(&self, settings: &HttpSection) {
-        self.0.auth.set(settings);
+    pub(crate) fn set_limit(&self, settings: &HttpSection) {
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         self.0.max_connections.store(limit, Ordering::Relaxed);

@@ -1,14 +1,9 @@
-//! What each role may do: the one place that decides. What is not listed here is denied.
+//! Who may do what: [`allows`] is the one place that decides. What it does not list is denied.
 //!
-//! | need | a client | `http.token` | `http.admin_token` |
-//! |---|---|---|---|
-//! | a key, or all keys with a prefix | within one of its prefixes | yes | yes |
-//! | `/openapi.json` | with any prefix | yes | yes |
-//! | `/metrics`, `/status` | with `monitor` | yes | yes |
-//! | `/admin` and below, legacy commands | no | no | yes |
-//! | any other path, known or not | no | yes | yes |
+//! A known token has the rights of its [`TokenRole`], wherever it comes from. Any other request has
+//! those that [`OpenAccess`] gives to its [`Origin`]. The tests have the result for every route.
 
-use crate::config::sections::ClientSection;
+use crate::config::sections::{ClientSection, HttpSection};
 use crate::format::entry::Plain;
 
 pub(super) enum TokenRole {
@@ -18,31 +13,142 @@ pub(super) enum TokenRole {
     Client(String, ClientSection),
 }
 
+/// Where a request comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Remote,
+    /// Any user of this machine.
+    Local,
+    /// The user of the nightly backup, which also covers a node that runs as another user.
+    BackupUser,
+    /// Root or the node's own user, who could both signal the node.
+    Owner,
+}
+
+/// What requests without a known token may do. By default, nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct OpenAccess {
+    pub(super) keys: OpenKeys,
+    owner: OwnerRights,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum OpenKeys {
+    #[default]
+    Closed,
+    /// Other machines get only what the legacy release gave them, and the migration guide's get and put.
+    ToThisMachine,
+    ToAll,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum OwnerRights {
+    #[default]
+    None,
+    /// The migration guide's commands keep working after an upgrade has made an admin token.
+    StopAndCheckpoint,
+    Admin,
+}
+
+impl OpenAccess {
+    pub(super) fn of(http: &HttpSection) -> Self {
+        let has_admin_token = http.admin_token.is_some() || http.second_admin_token.is_some();
+        let keys = match () {
+            () if http.has_token_for_keys() => return Self::default(),
+            () if http.open_keys => OpenKeys::ToAll,
+            () if http.insecure || !has_admin_token => OpenKeys::ToThisMachine,
+            () => OpenKeys::Closed,
+        };
+        let owner = match (has_admin_token, http.insecure) {
+            (false, _) => OwnerRights::Admin,
+            (true, true) => OwnerRights::StopAndCheckpoint,
+            (true, false) => OwnerRights::None,
+        };
+        Self { keys, owner }
+    }
+
+    /// What both allow.
+    pub(super) fn limited_to(self, other: Self) -> Self {
+        Self {
+            keys: self.keys.min(other.keys),
+            owner: self.owner.min(other.owner),
+        }
+    }
+}
+
+/// Whether a request from `origin` has the `permission`. `role` is that of its token, if that is known.
+pub(super) fn allows(
+    open: OpenAccess,
+    role: Option<&TokenRole>,
+    origin: Origin,
+    permission: Permission<'_>,
+) -> bool {
+    if let Some(role) = role {
+        return role.allows(permission);
+    }
+    match permission {
+        Permission::Admin => origin == Origin::Owner && open.owner == OwnerRights::Admin,
+        Permission::Backup => {
+            matches!(origin, Origin::Owner | Origin::BackupUser) && open.owner == OwnerRights::Admin
+        }
+        Permission::StopOrCheckpoint => origin == Origin::Owner && open.owner != OwnerRights::None,
+        _ => match open.keys {
+            OpenKeys::Closed => false,
+            OpenKeys::ToThisMachine => origin != Origin::Remote || is_legacy_access(permission),
+            OpenKeys::ToAll => true,
+        },
+    }
+}
+
+/// The legacy release could not list, watch or delete keys, and a TTL is a delayed delete.
+fn is_legacy_access(permission: Permission<'_>) -> bool {
+    matches!(
+        permission,
+        Permission::GetOrPut
+            | Permission::Read(_)
+            | Permission::Write(
+                Plain::Set { .. } | Plain::SetMulti { .. } | Plain::CompareAndSet { .. }
+            )
+            | Permission::Monitor
+            | Permission::LegacyStatus
+    )
+}
+
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission<'a> {
     /// A route for keys, or their description. Such a route asks again, once it knows the keys.
     SomeKeys,
+    /// Like `SomeKeys`, for a route that only gets or sets the keys that it names.
+    GetOrPut,
     /// To read this key, or all keys with this prefix.
     Read(&'a str),
     Write(&'a Plain),
     Monitor,
+    /// The legacy routes that describe the cluster.
+    LegacyStatus,
+    Backup,
+    StopOrCheckpoint,
     Admin,
     OtherPath,
 }
 
 impl Permission<'_> {
+    pub(crate) fn is_for_admins(self) -> bool {
+        matches!(self, Self::Backup | Self::StopOrCheckpoint | Self::Admin)
+    }
+
     /// Completes "this request needs". It goes into the log, so it names no key.
     pub(super) fn right(self) -> &'static str {
         match self {
-            Self::SomeKeys => "a prefix in read or write",
+            Self::SomeKeys | Self::GetOrPut => "a prefix in read or write",
             Self::Read(_) => "a prefix in read or write that covers the keys which it asks for",
             Self::Write(_) => {
                 "a prefix in write, one that covers each key that it changes, and one in read or write for each condition"
             }
             Self::Monitor => "monitor = true",
-            Self::Admin => "the admin token",
-            Self::OtherPath => "http.token or the admin token",
+            Self::Backup | Self::StopOrCheckpoint | Self::Admin => "the admin token",
+            Self::LegacyStatus | Self::OtherPath => "http.token or the admin token",
         }
     }
 }
@@ -57,18 +163,24 @@ impl TokenRole {
         }
     }
 
-    pub(super) fn allows(&self, permission: Permission<'_>) -> bool {
+    fn allows(&self, permission: Permission<'_>) -> bool {
         let client = match self {
             Self::Admin => return true,
-            Self::AllKeys => return !matches!(permission, Permission::Admin),
+            Self::AllKeys => return !permission.is_for_admins(),
             Self::Client(_, client) => client,
         };
         match permission {
-            Permission::SomeKeys => !client.read.is_empty() || !client.write.is_empty(),
+            Permission::SomeKeys | Permission::GetOrPut => {
+                !client.read.is_empty() || !client.write.is_empty()
+            }
             Permission::Read(key) => may_read(client, key),
             Permission::Write(change) => may_write(client, change),
             Permission::Monitor => client.monitor,
-            Permission::Admin | Permission::OtherPath => false,
+            Permission::LegacyStatus
+            | Permission::Backup
+            | Permission::StopOrCheckpoint
+            | Permission::Admin
+            | Permission::OtherPath => false,
         }
     }
 }
@@ -112,3 +224,6 @@ pub(super) fn foreign_key<'a>(client: &ClientSection, change: &'a Plain) -> Opti
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,6 +2,6 @@
 //! It uses `messages`, `access`, `request_metrics`, `app_state` and `routes::legacy`.
 
 pub(crate) mod load_shedding;
-mod path_permissions;
+pub(super) mod path_permissions;
 pub(crate) mod request_guard;
 pub(crate) mod version_prefix;

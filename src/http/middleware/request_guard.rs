@@ -4,25 +4,61 @@ use std::net::{IpAddr, SocketAddr};
 
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
+use axum::response::Response;
+use tokio::net::TcpStream;
 
 use super::path_permissions::required_permission;
 use super::version_prefix;
-use crate::http::access::authorization::{basic_password, bearer_token};
+use crate::http::access::authorization::{Caller, basic_password, bearer_token};
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
+use crate::http::access::rights::{Origin, Permission};
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::RAW_PREFIX;
+use crate::http::routes::legacy::error::refusal_for;
 use crate::http::routes::legacy::paths as legacy_paths;
+use crate::net::local_peer::{LocalPeer, LocalUser};
 
 /// Checks each request. The server calls it before the router. It is not a layer of the router, so
 /// that no route can be added without it.
+#[derive(Clone)]
 pub(crate) struct RequestGuard {
     access: ListenerAccess,
+    listening: SocketAddr,
+    /// The client of the connection, if it is on this machine.
+    local_peer: Option<LocalPeer>,
     /// Whether the request's host must be `localhost` or a loopback address. This stops DNS
     /// rebinding, where a web page makes its own host name resolve to loopback. A listener with TLS
     /// needs no such check, because its certificate is not valid for the page's host name.
     local_only: bool,
     /// The connection exceeds the connection limit.
     over_the_limit: bool,
+}
+
+/// The last check of a request that only root and the node's user may make. It asks the kernel, so it
+/// is left to the few requests that need it.
+#[must_use]
+pub(crate) struct OwnerCheck {
+    peer: LocalPeer,
+    caller: Caller,
+    permission: Permission<'static>,
+    is_probe: bool,
+    path: String,
+}
+
+impl OwnerCheck {
+    /// The response for a caller who is not the owner.
+    pub(crate) async fn refusal(self) -> Option<Response> {
+        let origin = match self.peer.user().await {
+            Some(LocalUser::Owner) => Origin::Owner,
+            Some(LocalUser::Package) => Origin::BackupUser,
+            Some(LocalUser::Other) | None => Origin::Local,
+        };
+        let decision = self
+            .caller
+            .coming_from(origin)
+            .decide(self.permission, self.is_probe);
+        Some(refusal_for(&self.path, decision.err()?))
+    }
 }
 
 /// Monitoring paths: they are answered even above the connection limit.
@@ -35,6 +71,16 @@ impl RequestGuard {
             local_only: loopback && access.tls().is_none(),
             over_the_limit: false,
             access,
+            listening,
+            local_peer: None,
+        }
+    }
+
+    /// The guard for the requests on `stream`.
+    pub(crate) fn for_connection(&self, stream: &TcpStream) -> Self {
+        Self {
+            local_peer: LocalPeer::of(stream, self.listening),
+            ..self.clone()
         }
     }
 
@@ -47,8 +93,11 @@ impl RequestGuard {
     }
 
     /// Checks whether a request may pass. Strips the prefix `/v1` from its path, and adds its
-    /// caller.
-    pub(crate) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
+    /// caller. If this returns an [`OwnerCheck`], the route must not run before that has passed.
+    pub(crate) fn admit<B>(
+        &self,
+        request: &mut Request<B>,
+    ) -> Result<Option<Box<OwnerCheck>>, ApiError> {
         version_prefix::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
         let is_local = |host: &Option<String>| host.as_deref().is_some_and(is_loopback);
@@ -94,15 +143,32 @@ impl RequestGuard {
             None
         };
         let token = password.as_deref().or(bearer_token(request.headers()));
-        let auth = self.access.auth();
-        let caller = match required_permission(path) {
-            Some(permission) if is_aspenctl_probe(request) || is_of_status_page(request) => {
-                auth.admit_probe(permission, token)?
-            }
-            permission => auth.admit(permission, token)?,
+        // A proxy's socket says nothing about its client. But a listener on loopback has no other way
+        // in, so an operator who puts a proxy there means to open the keys.
+        let direct_peer = self.local_peer.filter(|_| !is_forwarded(request.headers()));
+        let is_on_loopback = self.listening.ip().to_canonical().is_loopback();
+        let origin = match is_on_loopback || direct_peer.is_some() {
+            true => Origin::Local,
+            false => Origin::Remote,
         };
+        let caller = self.access.auth().caller(token, origin);
+        let is_probe = is_aspenctl_probe(request) || is_of_status_page(request);
+        let mut owner_check = None;
+        match (required_permission(request.method(), path), direct_peer) {
+            (Some(permission), Some(peer)) if caller.must_be_owner_for(permission) => {
+                owner_check = Some(Box::new(OwnerCheck {
+                    peer,
+                    caller: caller.clone(),
+                    permission,
+                    is_probe,
+                    path: path.to_owned(),
+                }));
+            }
+            (Some(permission), _) => caller.decide(permission, is_probe)?,
+            (None, _) => {}
+        }
         request.extensions_mut().insert(caller);
-        Ok(())
+        Ok(owner_check)
     }
 
     /// Sets the headers of every response. They forbid caching, and guessing the content type. On a
@@ -138,6 +204,14 @@ fn is_of_status_page<B>(request: &Request<B>) -> bool {
 /// The host that a proxy's client asked for. A web page of another site cannot set this header:
 /// the browser would first ask the node for permission (CORS), and the node does not give it.
 const FORWARDED_HOST: &str = "x-forwarded-host";
+
+/// Whether a proxy says that it has sent the request for someone else.
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| {
+        let name = name.as_str();
+        name.starts_with("x-forwarded-") || matches!(name, "forwarded" | "via" | "x-real-ip")
+    })
+}
 
 /// The hosts that a request names, `None` for an invalid one. HTTP/1.0 may name no host at all.
 fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {

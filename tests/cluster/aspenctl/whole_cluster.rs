@@ -91,7 +91,10 @@ fn maintenance_and_comparisons_cover_every_endpoint_or_fail() {
 #[test(slow)]
 fn the_program_of_the_first_release_restarts_the_named_nodes_with_its_token_and_exit_codes() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
-    cluster.environment = vec![("ASPEN_HTTP__ADMIN_TOKEN", "the-token-of-admins".to_owned())];
+    cluster.environment = vec![
+        ("ASPEN_HTTP__ADMIN_TOKEN", "the-token-of-admins".to_owned()),
+        ("ASPEN_HTTP__OPEN_KEYS", "true".to_owned()),
+    ];
     let cluster = start_ready(cluster);
     let url = format!("http://{}", cluster.address(cluster.followers()[0]));
     let programs = std::path::Path::new(ctl_program()).parent().unwrap();

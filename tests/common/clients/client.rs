@@ -11,6 +11,9 @@ use crate::node::Response;
 /// A node that does not answer for this long counts as hung: its own timeouts are much shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The admin token of nodes on other machines. A [`Client`] sends it to each address but loopback.
+pub const REMOTE_TOKEN: &str = "the-token-of-remote-tests";
+
 /// One connection at a time, made when it is needed.
 pub struct Client {
     address: SocketAddr,
@@ -83,9 +86,13 @@ impl Client {
         self.connect()?;
         let mut connection = self.connection.take().unwrap();
         let body = body.map(Value::to_string).unwrap_or_default();
+        let token = match self.address.ip().is_loopback() || self.address.ip().is_unspecified() {
+            true => String::new(),
+            false => format!("Authorization: Bearer {REMOTE_TOKEN}\r\n"),
+        };
         let request = format!(
             "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
-             {headers}Content-Length: {}\r\n\r\n{body}",
+             {token}{headers}Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
         connection.get_mut().write_all(request.as_bytes())?;

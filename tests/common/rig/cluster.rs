@@ -3,7 +3,7 @@
 
 use super::node::{install, provision};
 use super::{Machine, Network};
-use crate::client::{send_request, until, wait_until_ready};
+use crate::client::{REMOTE_TOKEN, send_request, until, wait_until_ready};
 use crate::paths::all_programs;
 use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -54,6 +54,7 @@ id = {id}
 [http]
 listen = "0.0.0.0:8080"
 insecure = true  # nobody else is on this network
+admin_token = "{REMOTE_TOKEN}"
 
 [cluster]
 storage_backend = "redb"  # the old one

@@ -21,3 +21,4 @@ mod schemathesis;
 mod shared_lock;
 mod tls_and_auth;
 mod watch;
+mod without_token;

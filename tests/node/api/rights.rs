@@ -266,29 +266,6 @@ fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_o
     }
 }
 
-#[test(slow)]
-fn a_reload_warns_when_it_opens_the_keys_to_everyone() {
-    let mut cluster = started(1);
-    let lines = Vec::from_iter(SETTINGS.lines());
-    let (admin, shop) = (lines[1], lines[2]);
-    for (reloads, (settings, warnings, status)) in [
-        (format!("{admin}\n{shop}\n"), 0, 401),
-        (format!("{admin}\n"), 1, 200),
-        (format!("{admin}\n"), 1, 200),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        cluster.settings[1] = settings;
-        cluster.configure(1, &cluster.members());
-        cluster.reload(1);
-        eventually("the reload", || cluster.logged(1, "Reloaded: ") > reloads);
-        assert_eq!(cluster.logged(1, "read and write all keys"), warnings);
-        let listing = send_request(cluster.address(1), "", "GET /api/kv", &Value::Null);
-        assert_eq!(listing.status, status);
-    }
-}
-
 /// Every kind of write that takes several keys, with `keys` in each of its lists in turn. `shop`
 /// may write all other keys.
 fn writes_of_several(keys: &[&str]) -> Vec<(&'static str, Value)> {
@@ -506,7 +483,7 @@ fn a_command_that_succeeds_counts_no_refusal_and_a_wrong_token_does() {
     }
     assert_eq!(refusals(&cluster), 4);
 
-    cluster.settings[1] = format!("admin_token = \"admin{SECRET}\"\n");
+    cluster.settings[1] = format!("admin_token = \"admin{SECRET}\"\nopen_keys = true\n");
     cluster.configure(1, &cluster.members());
     cluster.reload(1);
     eventually("the reload", || cluster.logged(1, "Reloaded: ") > 0);

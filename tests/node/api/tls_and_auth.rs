@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use common::client::until;
+use common::client::{eventually, until};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{Launch, Node, Response, get, node_on, parse, request};
@@ -320,7 +320,6 @@ fn aspenctl_works_with_tls_and_tokens_while_one_node_is_down() {
     for id in 1..=3 {
         cluster.start(id);
     }
-    cluster.kill(3);
     let ctl = |token: &str, arguments: &[&str]| {
         std::fs::write(dir.join("token"), format!("{token}\n")).unwrap();
         let mut command = std::process::Command::new(ctl_program());
@@ -334,7 +333,10 @@ fn aspenctl_works_with_tls_and_tokens_while_one_node_is_down() {
         let text = [&output.stdout[..], &output.stderr[..]].concat();
         (output.status.code(), String::from_utf8(text).unwrap())
     };
-    assert_eq!(ctl(TOKEN, &["put", "key", "value"]).0, Some(0));
+    let put = || ctl(TOKEN, &["put", "key", "value"]).0 == Some(0);
+    eventually("a write", put);
+    cluster.kill(3);
+    eventually("a write", put);
     assert_eq!(ctl(TOKEN, &["get", "key"]), (Some(0), "value\n".to_owned()));
     for (token, arguments, code) in [
         (TOKEN, &["snapshot"][..], 77),

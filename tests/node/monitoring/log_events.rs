@@ -103,6 +103,7 @@ fn no_key_no_value_and_no_token_is_logged() {
     let (key, value, wrong) = ("key-of-somebody", "value-of-somebody", "guess-of-somebody");
     let dir = scratch();
     let launch = node_on(&dir).env("ASPEN_HTTP__ADMIN_TOKEN", token);
+    let launch = launch.env("ASPEN_HTTP__OPEN_KEYS", "true");
     let mut node = launch.env("ASPEN_LOG__FORMAT", "json").start();
     let address = node.ready();
     let path = format!("/api/kv/{key}");

@@ -4,7 +4,8 @@ use common::rig::Machine;
 
 use super::clusters::{TOKEN, VIA, members, on_machines, run, voters};
 use super::interruptions::steps_of;
-use super::legacy_node::refused;
+use super::legacy_node::{self, refused};
+use crate::packages::artifacts::Kind;
 use crate::packages::host::Host;
 
 const CURL: &str = "curl -s -o /dev/null -w '%{http_code}\\n' --cacert /etc/aspen-api/ca.crt";
@@ -156,6 +157,74 @@ fn a_rotation_that_is_killed_before_any_step_ends_when_it_is_run_again() {
     host.ok("systemctl restart aspen-node; aspenctl status");
     host.ok("echo ASPEN_HTTP__TOKEN=the-token-in-a-variable >/etc/default/aspen-node");
     assert!(refused(&host, "aspenctl rotate token --yes", 78).contains("ASPEN_HTTP__TOKEN"));
+}
+
+#[test]
+fn the_stored_tokens_are_in_force_after_a_reload_and_where_systemd_passes_no_credentials() {
+    let Some(host) = Host::running() else { return };
+    let backup = "curl -s -o /dev/null -w '%{http_code}' localhost:8080/admin/backup";
+    for (user, status) in [("root", "200"), ("aspen", "200"), ("nobody", "403")] {
+        assert_eq!(host.ok(&format!("runuser -u {user} -- {backup}")), status);
+    }
+    let file = "/etc/credstore/aspen-node.http.admin_token";
+    let store = |token: &str| {
+        host.ok(&format!(
+            "umask 077; mkdir -p /etc/credstore; echo {token} >{file}"
+        ))
+    };
+    let gets = |token: &str, status: u16| {
+        format!("test $({backup} -H 'Authorization: Bearer {token}') = {status}")
+    };
+    let [leaked, new] = ["the-token-that-has-leaked", "the-token-that-replaces-it"];
+    // The second is what the images of LXC and Incus have.
+    for drop_in in ["ProcSubset=pid", "LoadCredential="] {
+        host.write(
+            "/run/systemd/system/service.d/zzz.conf",
+            format!("[Service]\n{drop_in}\n"),
+        );
+        host.ok(&format!(
+            "rm -f {file}; systemctl daemon-reload; systemctl restart aspen-node"
+        ));
+        assert_eq!(host.ok(backup), "200");
+        store(leaked);
+        host.ok("systemctl restart aspen-node; systemctl start aspen-backup");
+        host.ok(&format!("{}; {}", gets(leaked, 200), gets(new, 401)));
+        store("");
+        host.ok(&format!(
+            "if systemctl reload aspen-node; then false; fi; {}",
+            gets("", 401)
+        ));
+        store(new);
+        host.ok("systemctl reload aspen-node");
+        host.wait_until(&gets(new, 200));
+        host.ok(&gets(leaked, 401));
+        host.ok(&format!("rm {file}; systemctl reload aspen-node"));
+        host.wait_until(&gets(new, 401));
+    }
+    assert_eq!(
+        host.ok("systemctl stop aspen-node; ls /run/aspen-credentials"),
+        ""
+    );
+}
+
+#[test]
+fn an_upgraded_node_on_all_addresses_rotates_its_admin_token_and_can_be_secured() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let node = legacy_node::usual_with(&host, "Environment=ASPEN_HTTP_ADDR=0.0.0.0:8080");
+    assert!(node.ctl("upgrade").contains("Make an admin token"));
+    node.ctl("rotate admin-token");
+    node.ctl("rotate admin-token --finish");
+    run(
+        &host,
+        "aspenctl cluster-file node.toml 1=127.0.0.1; aspenctl join node.toml --yes",
+    );
+    assert_eq!(
+        host.ok(&format!("{CURL} https://localhost:8080/status")),
+        "401"
+    );
+    node.assert_exports_rows("");
 }
 
 /// Signs the node's certificate again with the cluster's CA, so that it expires in so many `days`.

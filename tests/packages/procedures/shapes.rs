@@ -162,6 +162,13 @@ fn a_legacy_file_and_variables_at_the_packaged_paths_come_back_unchanged() {
         "{plan}"
     );
     node.round_trip("");
+    // The upgrade has made an admin token, and the guide's commands work without it.
+    host.ok(r#"token=$(cat /etc/credstore/aspen-node.http.admin_token)
+         curl -sfI -H "Authorization: Bearer $token" localhost:8282/admin/backup
+         curl -sI localhost:8282/admin/backup | grep ' 401 '
+         runuser -u nobody -- curl -si -X POST localhost:8282/admin/checkpoint | grep ' 401 '
+         runuser -u aspen -- curl -sf -X POST localhost:8282/admin/checkpoint
+         systemctl start aspen-backup"#);
     node.ctl("rollback");
     assert_eq!(host.snapshot(&files), before);
 }

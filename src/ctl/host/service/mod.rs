@@ -2,9 +2,11 @@
 //!
 //! - `drop_ins` has the files that the commands write for a unit.
 //! - `environment` reads the service's variables, so that all commands find this machine's node.
+//! - `credentials` passes it the secrets that systemd does not.
 //! - `backend_choice` edits the files that choose redb.
 
 pub(super) mod backend_choice;
+pub(super) mod credentials;
 pub(super) mod drop_ins;
 pub(crate) mod environment;
 

@@ -4,47 +4,27 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::running::POLL_INTERVAL;
+use crate::config::LoadedConfig;
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
-use crate::config::{CredentialUpdate, LoadedConfig, credential_update_file};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::endpoints::local_address;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{
-    self, Credential, CredentialPair, accepts_secret, accepts_token,
+    Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::host::service::{self, PackagedService, environment};
+use crate::ctl::host::service::{PackagedService, credentials, environment};
 use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::host::wait::{MEMBERS_TIMEOUT, wait_for};
-use crate::fs::durable::system_files;
 use crate::os::exit::Exit;
 
 /// `systemctl reload` only sends a signal, and does not wait for the node.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn reload(unit: &str) -> Result<(), CtlError> {
-    let invocation = UnitFacts::of(unit)?.invocation;
-    if let Some(service) = PackagedService::named(unit)
-        && !invocation.is_empty()
-    {
-        let stored =
-            |key| credentials::stored(&service, key).map(|value| value.reveal().to_owned());
-        let mut update = CredentialUpdate::new();
-        for credential in Credential::ALL {
-            // Otherwise the node has it from elsewhere, and keeps it.
-            if let Some(current) = stored(credential.key()) {
-                update.insert(credential.key().to_owned(), Some(current));
-                update.insert(
-                    credential.second_key().to_owned(),
-                    stored(credential.second_key()),
-                );
-            }
-        }
-        let json = serde_json::to_vec(&update).unwrap_or_default();
-        let file = credential_update_file(&invocation);
-        system_files::write_file(&file, &json, 0o400, Some(service::owner()?))?;
-    }
+    // An operator's copy of the unit may lack the line that does this.
+    credentials::pass_to(unit)?;
     systemctl(&["reload", "--", unit]).map(drop)
 }
 
@@ -168,7 +148,13 @@ impl ExpectedCredentials {
         current: &Secret,
     ) -> Result<bool, CtlError> {
         if credential != Credential::Secret {
-            return accepts_token(&Client::of_node_with_token(&self.settings, value)?);
+            let client = Client::of_node_with_token(&self.settings, value)?;
+            if credential == Credential::Token {
+                return accepts_token(&client);
+            }
+            // With `http.insecure`, the status needs no token. This path does, and has no route.
+            let response = client.send(&client.endpoints()[0], HttpRequest::get("/admin"))?;
+            return Ok(!matches!(response.status().as_u16(), 401 | 403));
         }
         let peer = local_address(self.settings.cluster.peer_listen);
         // The handshake succeeds only if the node presents the current secret, or `value`.

@@ -9,12 +9,13 @@ use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::translate::{self, Translation};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
+use crate::ctl::host::cluster::file::random_secret;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::plan::summary::modified;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{PACKAGED_CONFIG, owner};
 use crate::ctl::host::setup::member_setup::{MemberSetup, require_no_override};
-use crate::ctl::host::steps::legacy_files;
+use crate::ctl::host::steps::{FileStep, legacy_files};
 use crate::ctl::host::upgrade_record::{SERVICE_SUFFIX, UpgradeRecord};
 use crate::fs::durable;
 use crate::fs::names::{DataDir, with_suffix};
@@ -28,8 +29,8 @@ pub(super) struct ServiceConfig {
     pub(super) text: String,
     /// What this run changes in a file that an earlier one has written.
     pub(super) changes: Vec<NewSetting>,
-    /// The secrets and the certificate of a member.
-    pub(super) member: Option<MemberSetup>,
+    /// The steps that install the secrets, and the certificate of a member.
+    pub(super) secrets: Vec<FileStep>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -69,7 +70,7 @@ impl ServiceConfig {
 
         let mut changes = Vec::new();
         let mut warnings = Vec::new();
-        let mut member = None;
+        let mut secrets = Vec::new();
         if is_live {
             changes.push(NewSetting::text("migration.mode", "live"));
         }
@@ -99,7 +100,7 @@ impl ServiceConfig {
                 changes.push(NewSetting::boolean("cluster.join", true));
             }
             warnings.extend(setup.warning.map(str::to_owned));
-            member = Some(setup);
+            secrets = setup.steps;
         } else if record.member.is_none()
             && let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
             && conflicts
@@ -113,12 +114,27 @@ impl ServiceConfig {
         if text == former_text {
             changes.clear();
         }
+        let mut loaded = load_checked(record, &launch, &file, &text)?;
+        let http = &mut loaded.settings.http;
+        let is_reachable = http.insecure && !http.listen.ip().to_canonical().is_loopback();
+        // The token also protects the node if it goes back to a release that opens /admin without one.
+        if is_first_config && record.member.is_none() && is_reachable && http.admin_token.is_none()
+        {
+            let path = record.service.credential("http.admin_token");
+            let purpose = format!("Make an admin token in {}", path.display());
+            let token = http.admin_token.insert(random_secret());
+            secrets.push(FileStep::write_private(
+                path,
+                format!("{}\n", token.reveal()),
+                &purpose,
+            ));
+        }
         Ok(Self {
-            loaded: load_checked(record, &launch, &file, &text)?,
+            loaded,
             origin,
             text,
             changes,
-            member,
+            secrets,
             warnings,
         })
     }
@@ -159,9 +175,9 @@ fn load_checked(
 
 fn open_port_warning(record: &UpgradeRecord) -> String {
     format!(
-        "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
-         you accept that: http.insecure is set. To protect the API, first put a certificate and a \
-         token into {}.",
+        "Other machines can get and set keys at {} without TLS, as they could with the legacy node. If \
+         you go on, you accept that: http.insecure is set. Everything else needs a token. To protect the \
+         keys too, first put a certificate and a token into {}.",
         record.listen,
         record.service.config_file().display()
     )

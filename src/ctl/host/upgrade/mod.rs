@@ -94,6 +94,9 @@ pub(crate) struct UpgradeOptions {
     /// The packaged units run this before each start
     #[arg(long, hide = true, value_name = "UNIT")]
     restore_owner: Option<String>,
+    /// The packaged units run this before each start and each reload
+    #[arg(long, hide = true, value_name = "UNIT")]
+    pass_credentials: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -104,6 +107,9 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     }
     if let Some(unit) = &options.restore_owner {
         return ownership::restore(unit).map(|()| true);
+    }
+    if let Some(unit) = &options.pass_credentials {
+        return super::service::credentials::pass_to(unit).map(|()| true);
     }
     upgrade(options, json)
 }

@@ -34,7 +34,7 @@ pub(super) fn plan(
     host: &HostFacts,
     stores_address: bool,
 ) -> Result<Plan, CtlError> {
-    let member_files = facts.config.member.take().map(|setup| setup.steps);
+    let secrets = std::mem::take(&mut facts.config.secrets);
     let mut record = facts.record.clone();
     if facts.config.origin == ConfigOrigin::Record {
         record.config.clone_from(&facts.config.text);
@@ -64,7 +64,7 @@ pub(super) fn plan(
             change_program(&mut plan, &facts, kept);
         } else {
             split_template(&mut plan, &facts);
-            plan.add_all(member_files.unwrap_or_default());
+            plan.add_all(secrets);
             write_config(&mut plan, &facts);
             hand_over(&mut plan, &facts);
         }

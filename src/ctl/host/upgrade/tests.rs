@@ -40,7 +40,7 @@ fn untouched(record: &str) -> UpgradeFacts {
             origin: ConfigOrigin::Record,
             text: record.config.clone(),
             changes: Vec::new(),
-            member: None,
+            secrets: Vec::new(),
             warnings: Vec::new(),
         },
         owner: FileOwner { uid: 7, gid: 7 },

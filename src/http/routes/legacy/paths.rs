@@ -21,10 +21,13 @@ pub(crate) fn is_for_admins(path: &str) -> bool {
     )
 }
 
-pub(crate) fn is_legacy(path: &str) -> bool {
-    let is_for_monitoring = matches!(
+pub(crate) fn is_for_monitoring(path: &str) -> bool {
+    matches!(
         path,
         "/leader" | "/raft-metrics" | "/node-info" | "/cluster-ticket"
-    );
-    is_for_monitoring || is_for_keys(path) || is_for_admins(path)
+    )
+}
+
+pub(crate) fn is_legacy(path: &str) -> bool {
+    is_for_monitoring(path) || is_for_keys(path) || is_for_admins(path)
 }

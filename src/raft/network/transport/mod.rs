@@ -3,5 +3,6 @@
 mod certificate_from_secret;
 pub(super) mod connector;
 mod happy_eyeballs;
+pub(crate) mod own_user;
 pub(crate) mod tcp;
 pub(crate) mod tls;

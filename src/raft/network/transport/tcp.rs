@@ -159,7 +159,7 @@ impl Transport for Tcp {
 /// time out behind them. Data in flight does not count, so this does not limit a fast link.
 const MAX_UNSENT_BYTES: u32 = 32 << 10;
 
-fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
+pub(super) fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
     stream.set_nodelay(true)?;
     // Some sandboxes lack this option, and only slow links need it.
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);

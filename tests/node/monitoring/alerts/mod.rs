@@ -137,8 +137,8 @@ fn a_member_without_tokens_fires() {
     }
     let mut cluster = started(3);
     cluster.settings[1].clear();
-    cluster.configure(3, &cluster.members());
-    cluster.reload(3);
+    cluster.stop(3);
+    cluster.start(3);
     wait_until_all_ready(&cluster);
     let differs = "aspen_raft_member_settings_differ{member=\"3\"}";
     wait_for(cluster.address(1), differs, |it| it > 0.0);

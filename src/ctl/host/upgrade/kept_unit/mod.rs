@@ -53,8 +53,8 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     };
     if kept.variables.contains_key(variables::INSECURE) {
         warnings.push(format!(
-            "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
-             you accept that: {} is set.",
+            "Other machines can get and set keys at {} without TLS, as they could with the legacy node. If \
+             you go on, you accept that: {} is set.",
             record.listen,
             variables::INSECURE
         ));
@@ -201,7 +201,7 @@ pub(super) fn expected_config(
         origin: ConfigOrigin::InPlace,
         text: record.config.clone(),
         changes: Vec::new(),
-        member: None,
+        secrets: Vec::new(),
         warnings: Vec::new(),
     })
 }
