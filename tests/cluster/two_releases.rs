@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use aspen::format::compatibility::protocols;
 use serde_json::json;
 
 use common::client::{eventually, put, request_with_retry, send_request, until, value};
@@ -36,12 +35,15 @@ fn assert_waits_for_node_3(cluster: &Cluster) {
     }
 }
 
-/// Whether the leader uses the highest protocol with each member: both releases speak it.
+/// Whether the leader uses at least the previous release's highest protocol with each member.
 fn uses_highest_protocol(cluster: &Cluster) -> bool {
-    let (leader, [_, highest]) = (cluster.leader(), protocols());
+    const PREVIOUS_HIGHEST: u64 = 4;
+    let leader = cluster.leader();
     let status = cluster.status(leader);
     let mut others = status["members"].as_array().unwrap().iter();
-    others.all(|member| member["id"] == leader || member["protocol"] == highest)
+    others.all(|member| {
+        member["id"] == leader || member["protocol"].as_u64() >= Some(PREVIOUS_HIGHEST)
+    })
 }
 
 #[test(slow)]

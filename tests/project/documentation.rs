@@ -12,6 +12,8 @@ use clap::CommandFactory as _;
 const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 /// Options of other programs that the documentation shows.
 const FOREIGN: &[&str] = &[
+    "--max-time",
+    "--retry",
     "--allow-downgrades",
     "--base",
     "--baseline",
@@ -66,6 +68,7 @@ const VARIABLES: &[&str] = &[
     "ASPEN_TEST_EXHAUSTIVE",
     "ASPEN_TEST_GENERATE",
     "ASPEN_TEST_LOG",
+    "ASPEN_TEST_MAX_RECORDS",
     "ASPEN_TEST_ONLY",
     "ASPEN_TEST_OTHER_HOSTS",
     "ASPEN_TEST_TIMES",

@@ -23,7 +23,7 @@ impl Arrival {
     pub(crate) fn on(socket: Option<RawFd>, headers: &HeaderMap) -> Self {
         let mut requester = Requester::on(socket);
         for field in headers.get_all(IDEMPOTENCY_AFTER) {
-            match field.to_str().ok().and_then(|text| text.parse().ok()) {
+            match field.to_str().ok().and_then(index) {
                 Some(index) if requester.after.is_none() => requester.after = Some(index),
                 _ => return Self(None),
             }
@@ -35,6 +35,12 @@ impl Arrival {
     pub(crate) fn serve<F: Future>(self, route: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self.0, route)
     }
+}
+
+/// Accepts exactly what the description of the API allows: up to 20 digits.
+fn index(text: &str) -> Option<u64> {
+    let is_valid = (1..=20).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then(|| text.parse().unwrap_or(u64::MAX))
 }
 
 pub(crate) fn current() -> Result<Requester, ApiError> {

@@ -137,9 +137,8 @@ impl IntoParams for IdempotencyKeyHeader {
             .schema(Some(schema))
             .build();
         let index = ObjectBuilder::new()
-            .schema_type(Type::Integer)
-            .minimum(Some(0))
-            .maximum(Some(i64::MAX));
+            .schema_type(Type::String)
+            .pattern(Some("^[0-9]{1,20}$"));
         let description = "With an Idempotency-Key: a recent index that the client had seen before it \
              first sent this request. If the cluster may have forgotten the writes after that index, \
              the request gets 410 and is not applied.";

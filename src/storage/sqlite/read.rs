@@ -3,10 +3,9 @@
 use std::ops::Bound;
 
 use rusqlite::types::Type;
-use rusqlite::{Connection, OptionalExtension as _, ToSql};
+use rusqlite::{Connection, OptionalExtension as _, Row, ToSql};
 
-use super::write::index_and_record;
-use crate::format::idempotency::Recollection;
+use crate::format::idempotency::{IdempotencyRecord, Recollection};
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::sqlite;
 use crate::format::sqlite::expiry::ExpiryTable;
@@ -68,6 +67,12 @@ pub(crate) fn recall(
         }
         Ok(recalled)
     })
+}
+
+pub(super) fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
+    let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?)
+        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, error.into()))?;
+    Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }
 
 /// `value` is the SQL expression for the value of a pair.

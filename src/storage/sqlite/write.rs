@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use nix::libc::F_WRLCK;
 use rusqlite::types::Type;
-use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
+use rusqlite::{CachedStatement, Connection, OptionalExtension as _};
 
 use super::detect_overwrite::ExpectedContents;
+use super::read::index_and_record;
 use super::wal_monitor::WalMonitor;
 use crate::format::checksum::RowSum;
 use crate::format::entry::Entry;
@@ -370,10 +371,4 @@ impl StoredRows for Statements<'_> {
     fn corrupt(error: RecordError) -> rusqlite::Error {
         rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
     }
-}
-
-pub(super) fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
-    let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
-    let record = record.map_err(Statements::corrupt)?;
-    Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }

@@ -141,7 +141,10 @@ fn a_refused_write_is_in_doubt_only_after_an_unconfirmed_attempt() {
         ("503 Service Unavailable", "507 Insufficient Storage", false),
     ] {
         let mut statuses = std::iter::once(first).chain(std::iter::repeat(later));
-        let node = fake_node(move |_| http_response(statuses.next().unwrap(), &json!({})));
+        let node = fake_node(move |target| match target {
+            "/livez" => http_response("200 OK", &json!({})),
+            _ => http_response(statuses.next().unwrap(), &json!({})),
+        });
         let said = text(&offline(&[&node, "--timeout=2", "put", "key", "value"]));
         let last = said.lines().last().unwrap();
         assert!(
