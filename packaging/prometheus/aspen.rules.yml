@@ -194,7 +194,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of Aspen on {{ $labels.instance }} will be full within a day"
-          description: "Move old backups to another machine, or make it larger. raft.log_keep bounds the log."
+          description: "Move old backups to another machine, or make it larger. A backup lets a single node shorten its log."
 
       - alert: AspenWalLarge
         expr: aspen_storage_wal_bytes{job="aspen"} > 100e6

@@ -1,10 +1,10 @@
-//! File leases, which show whether another descriptor has a file open for writing.
+//! File leases, which show whether a file is open through another descriptor.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
 use nix::errno::Errno;
-use nix::libc::{F_RDLCK, F_SETLEASE, F_UNLCK, SIGURG, c_int, fcntl};
+use nix::libc::{F_SETLEASE, F_UNLCK, F_WRLCK, SIGURG, c_int, fcntl};
 
 use super::attributes_and_quota::is_on_network_fs;
 
@@ -12,15 +12,14 @@ use super::attributes_and_quota::is_on_network_fs;
 /// process opens the file (`asm-generic/fcntl.h`).
 const F_SETSIG: c_int = 10;
 
-/// Whether another descriptor has the file open for writing, in any process; `file` must be open
-/// for reading only. SQLite's locks do not show this: a connection holds no lock before its first
-/// read.
+/// Whether the file is open elsewhere, in any process; copies of the descriptor `file` do not count.
+/// SQLite's locks do not show this: a connection holds no lock before its first read.
 ///
 /// False if this process may not take a lease: the file is another user's, or the file system has
 /// no leases. Also false on a network file system, which refuses leases for other reasons, too.
 #[must_use]
-pub fn is_written_elsewhere(file: &File) -> bool {
-    match set_lease(file, F_RDLCK) {
+pub fn is_open_elsewhere(file: &File) -> bool {
+    match set_lease(file, F_WRLCK) {
         Ok(()) => set_lease(file, F_UNLCK).is_err(),
         Err(error) => error == Errno::EAGAIN && !is_on_network_fs(file),
     }
@@ -43,23 +42,21 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
-    use nix::libc::F_WRLCK;
-
     use super::*;
     use crate::fs::durable;
 
     #[test]
-    fn a_file_that_others_may_write_is_distinguished_from_one_that_they_only_read() {
+    fn a_file_is_open_elsewhere_even_if_it_is_only_read_there() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, "data").unwrap();
         let file = File::open(&path).unwrap();
-        let _reader = File::open(&path).unwrap();
-        assert!(!is_written_elsewhere(&file));
-        let other = File::options().write(true).open(&path).unwrap();
-        assert!(is_written_elsewhere(&file));
+        let _copy = file.try_clone().unwrap();
+        assert!(!is_open_elsewhere(&file));
+        let other = File::open(&path).unwrap();
+        assert!(is_open_elsewhere(&file));
         drop(other);
-        assert!(!is_written_elsewhere(&file));
+        assert!(!is_open_elsewhere(&file));
     }
 
     /// Samba and NFS servers have leases, and give them up when the kernel asks.

@@ -44,14 +44,26 @@ pub enum StorageError {
     /// SQLite's write-ahead log cannot be emptied, or the file cannot be replaced, because
     /// something is using the database.
     #[error(
-        "{} cannot be checkpointed or exchanged while {holder} reads an old state of it, writes to it, or \
-         has just opened it: wait for that to end, or end it, then try again",
+        "{} cannot be checkpointed or exchanged while {holder} reads an old state of it, or writes to \
+         it: wait for that to end, or end it, then try again",
         path.display()
     )]
     Pinned {
         /// The database.
         path: PathBuf,
         /// The user of the database, as far as this process can find out.
+        holder: String,
+    },
+    /// The database cannot be replaced, because another process has it open.
+    #[error(
+        "{holder} has {} open, and would miss all later writes if the file were replaced. Close the \
+         database in that program",
+        path.display()
+    )]
+    InUse {
+        /// The database.
+        path: PathBuf,
+        /// That process, as far as this process can find out.
         holder: String,
     },
     /// The redb database cannot be opened.
@@ -205,6 +217,7 @@ impl StorageError {
             Self::Sqlite { path, .. }
             | Self::Locked { path, .. }
             | Self::Pinned { path, .. }
+            | Self::InUse { path, .. }
             | Self::OpenRedb { path, .. }
             | Self::NoTable { path, .. }
             | Self::Redb { path, .. }
@@ -246,7 +259,9 @@ impl StorageError {
     #[must_use]
     pub fn locked(&self) -> Option<&Path> {
         match self {
-            Self::Locked { path, .. } | Self::Pinned { path, .. } => Some(path),
+            Self::Locked { path, .. } | Self::Pinned { path, .. } | Self::InUse { path, .. } => {
+                Some(path)
+            }
             _ => None,
         }
     }
@@ -269,9 +284,11 @@ impl StorageError {
             Self::Durable(error) => error.exit(),
             Self::Source(error) => error.exit(),
             Self::Copy(error) => error.exit(),
-            Self::Locked { .. } | Self::Pinned { .. } | Self::Behind(_) | Self::Migrating => {
-                Exit::TemporaryFailure
-            }
+            Self::Locked { .. }
+            | Self::Pinned { .. }
+            | Self::InUse { .. }
+            | Self::Behind(_)
+            | Self::Migrating => Exit::TemporaryFailure,
             Self::ForeignSnapshot { .. }
             | Self::NoTable { .. }
             | Self::Record(_)

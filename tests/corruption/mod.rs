@@ -8,7 +8,9 @@ mod during_the_check;
 mod lost_wal;
 mod members;
 mod other_writers;
+mod page_checksums;
 mod repair_command;
+mod repair_source;
 mod salvage_command;
 mod seeded;
 mod single_node;
@@ -46,7 +48,7 @@ fn with_short_logs(backends: &[&'static str]) -> Cluster {
     cluster
 }
 
-/// Writes until the node has purged its log beyond the present entry.
+/// Writes until the node has purged its log beyond the present entry. A single node must have no backup.
 fn outgrow_log(address: SocketAddr) {
     let present = put(address, "large", "");
     eventually("a purge", || {

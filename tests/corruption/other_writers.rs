@@ -107,13 +107,7 @@ fn a_file_without_page_checksums_is_converted_and_survives_downgrades_with_write
     fill(old.ready());
     old.stop().with(0);
     serve_intact(&dir, |address| {
-        let status = ctl_at(address, &["status"]);
-        assert!(
-            status.code == 0 && status.out.contains("aspenctl compact"),
-            "{status:?}"
-        );
-        assert_eq!(ctl_at(address, &["compact"]).code, 0);
-        assert!(!ctl_at(address, &["status"]).out.contains("compact"));
+        assert!(!ctl_at(address, &["status"]).out.contains("checksums"));
     });
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         let mut old = start_previous();

@@ -25,10 +25,13 @@ fn corrupt_with_backups(backend: &'static str) -> (Cluster, String) {
     std::fs::create_dir(&backups).unwrap();
     fill(address);
     back_up(&cluster, &backups.join("old.db"));
-    outgrow_log(address);
-    assert_eq!(integrity(address)["log_meets_backup"], false);
-    assert!(ctl_at(address, &["status"]).out.contains("raft.log_keep"));
+    let old = put(address, "large", "");
+    (0..10).for_each(|_| _ = put(address, "large", &"v".repeat(200_000)));
+    put(address, "large", "");
     back_up(&cluster, &backups.join("new.db"));
+    eventually("a purge", || {
+        cluster.status(1)["last_purged"].as_u64() > Some(old)
+    });
     assert_eq!(integrity(address)["log_meets_backup"], true);
     put(address, "after-backup", "kept");
     cluster.stop(1);
@@ -96,6 +99,12 @@ fn without_a_recent_backup_the_advice_is_to_salvage() {
     let address = cluster.address(1);
     fill(address);
     outgrow_log(address);
+    assert_eq!(integrity(address)["log_meets_backup"], false);
+    assert!(
+        ctl_at(address, &["status"])
+            .out
+            .contains("no recent backup")
+    );
     cluster.stop(1);
     let file = state_machine(&cluster, 1);
     flip_bit(&file);

@@ -294,6 +294,7 @@ fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_lo
     for n in 0..20 {
         put(address, &format!("large-{n}"), &large);
     }
+    common::corruption::back_up_elsewhere(address);
     let purged = |response: &common::node::Response| response.json()["last_purged"].as_u64();
     let status = until(
         || get(address, "/status"),

@@ -1,6 +1,8 @@
 //! The source's backup: bit-identical, durable, one for each source.
-//! `retention` removes old ones. It uses `error`, `progress` and `original_file`.
+//! `retention` removes old ones, and `local` finds the one that a repair would use.
+//! It uses `error`, `progress` and `original_file`.
 
+pub(crate) mod local;
 pub mod retention;
 
 use std::fs::{File, Metadata};

@@ -1,42 +1,109 @@
 //! Whether the Raft log reaches back to the node's last backup, so that `aspenctl repair` would work.
 
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
 use parking_lot::Mutex;
 
 use crate::format::log_records::{LAST_BACKUP_INDEX, stored_index};
 use crate::fs::names::DataDir;
-use crate::migration::history;
+use crate::migration::backup::local::{self, LocalBackup};
 use crate::storage::log::{Log, LogError};
 
-/// The last entries of two backups.
+/// Key of the name of a backup in the data directory that a scrub has found corrupt, in the log's
+/// metadata table.
+const CORRUPT_BACKUP: &str = "corrupt_backup";
+
 pub(crate) struct BackupReach {
+    dir: DataDir,
+    backups: Mutex<Backups>,
+}
+
+/// The last entries of the backups that the node knows of.
+struct Backups {
     /// Of the last one that was made. Only its receiver knows whether it was kept.
-    made: Mutex<Option<u64>>,
-    kept: Mutex<Option<u64>>,
+    made: Option<u64>,
+    kept: Option<u64>,
+    local: Option<LocalBackup>,
+    /// See [`CORRUPT_BACKUP`].
+    corrupt: Vec<u8>,
+}
+
+impl Backups {
+    fn intact_local(&self) -> Option<&LocalBackup> {
+        self.local
+            .as_ref()
+            .filter(|it| name_of(&it.path) != self.corrupt)
+    }
+}
+
+fn name_of(path: &Path) -> &[u8] {
+    path.file_name().unwrap_or_default().as_bytes()
 }
 
 impl BackupReach {
     /// It waits for the disk.
     pub(crate) fn load(log: &Log, dir: &DataDir) -> Result<Self, LogError> {
-        let kept = stored_index(log.meta(LAST_BACKUP_INDEX)?.as_deref());
+        let backups = Backups {
+            made: None,
+            kept: stored_index(log.meta(LAST_BACKUP_INDEX)?.as_deref()),
+            local: local::newest(dir),
+            corrupt: log.meta(CORRUPT_BACKUP)?.unwrap_or_default(),
+        };
         Ok(Self {
-            made: Mutex::default(),
-            kept: Mutex::new(kept.max(history::last_entry_in_backup(dir))),
+            dir: dir.clone(),
+            backups: Mutex::new(backups),
         })
     }
 
+    /// Notices a backup in the data directory that has come or gone. It waits for the disk.
+    pub(crate) fn look_in_data_dir(&self) {
+        let local = local::newest(&self.dir);
+        self.backups.lock().local = local;
+    }
+
     pub(crate) fn note_made(&self, index: Option<u64>) {
-        *self.made.lock() = index;
+        self.backups.lock().made = index;
     }
 
     pub(crate) fn note_kept(&self, log: &Log) {
-        if let Some(index) = *self.made.lock() {
-            *self.kept.lock() = Some(index);
+        let mut backups = self.backups.lock();
+        if let Some(index) = backups.made {
+            backups.kept = Some(index);
             log.save_meta(LAST_BACKUP_INDEX, &index.to_le_bytes(), Box::new(drop));
         }
     }
 
+    pub(super) fn note_corrupt(&self, backup: &LocalBackup, log: &Log) {
+        let name = name_of(&backup.path);
+        self.backups.lock().corrupt = name.to_vec();
+        log.save_meta(CORRUPT_BACKUP, name, Box::new(drop));
+    }
+
+    /// The last entry of the newest backup.
+    pub(crate) fn last(&self) -> Option<u64> {
+        let backups = self.backups.lock();
+        backups
+            .kept
+            .max(backups.intact_local().map(|it| it.applied))
+    }
+
+    /// The last entry of a backup that may be on its way to a disk.
+    pub(crate) fn last_made(&self) -> Option<u64> {
+        self.backups.lock().made
+    }
+
+    /// The backup in the data directory, if a repair would depend on it.
+    pub(super) fn needed_local(&self, log: &Log) -> Option<LocalBackup> {
+        let backups = self.backups.lock();
+        let is_needed = |it: &&LocalBackup| {
+            Some(it.applied) > backups.kept && Some(it.applied) >= log.last_lost()
+        };
+        backups.intact_local().filter(is_needed).cloned()
+    }
+
     /// A log that has all entries needs no backup.
     pub(crate) fn meets(&self, log: &Log) -> bool {
-        log.bounds().last_purged.map(|it| it.index) <= *self.kept.lock()
+        log.last_lost() <= self.last()
     }
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::backup_reach::BackupReach;
+use super::repair_source::{self, Finding};
 use super::seconds_since_1970;
 use super::state::CorruptionState;
 use crate::format::wire::api::corruption::Scrubbed;
@@ -25,6 +27,7 @@ const PERCENT: u8 = 50;
 pub(crate) struct Scrubber {
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) corruption: Arc<CorruptionState>,
+    pub(crate) backups: Arc<BackupReach>,
     pub(crate) data_dir: PathBuf,
     log: Log,
     /// Held during a scrub.
@@ -42,6 +45,7 @@ impl Scrubber {
     pub(crate) fn load(
         machine: &Arc<dyn StateMachine>,
         corruption: &Arc<CorruptionState>,
+        backups: &Arc<BackupReach>,
         data_dir: &Path,
         log: &Log,
     ) -> Result<Self, LogError> {
@@ -56,6 +60,7 @@ impl Scrubber {
             age_at_start: Duration::from_secs(age),
             machine: Arc::clone(machine),
             corruption: Arc::clone(corruption),
+            backups: Arc::clone(backups),
             data_dir: data_dir.to_owned(),
             log: log.clone(),
             ended: Mutex::default(),
@@ -89,7 +94,7 @@ impl Scrubber {
     /// Scrubs on this thread. The caller holds `turn`.
     pub(crate) fn run(
         &self,
-        stop: &AtomicBool,
+        stop: &Arc<AtomicBool>,
         on_view_taken: &mut dyn FnMut(),
         accept: bool,
     ) -> Result<StateDigests, StorageError> {
@@ -111,25 +116,34 @@ impl Scrubber {
             };
             Throttle::new(PERCENT).during(|| self.machine.scrub(scrub))
         });
+        let check = || repair_source::check(&*self.machine, &self.log, &self.backups, stop);
+        let finding = match &result {
+            Ok(_) => Throttle::new(PERCENT).during(check),
+            Err(_) => Ok(None),
+        };
         steps.iter().for_each(|it| it.store(0, Ordering::Relaxed));
+        let finding = finding?.map(|finding| self.report(&finding));
+        let of_state_machine = result.as_ref().err().and_then(StorageError::corruption);
         let scrubbed = Scrubbed {
             ended_at: seconds_since_1970(),
             milliseconds: milliseconds(began.elapsed()),
             keys: result.as_ref().map_or(0, |digests| digests.pairs.rows),
-            damage: result.as_ref().err().and_then(StorageError::corruption),
+            damage: of_state_machine.or(finding),
         };
         match &result {
             Err(error) if !corruption.note(error) => return result,
             Err(_) => {}
             Ok(_) => {
-                tracing::info!(
-                    target: "aspen::raft::damage",
-                    MESSAGE_ID = events::SCRUBBED,
-                    ASPEN_DURATION_MS = scrubbed.milliseconds,
-                    "A scrub has checked {} keys in {} ms",
-                    scrubbed.keys,
-                    scrubbed.milliseconds
-                );
+                if scrubbed.damage.is_none() {
+                    tracing::info!(
+                        target: "aspen::raft::damage",
+                        MESSAGE_ID = events::SCRUBBED,
+                        ASPEN_DURATION_MS = scrubbed.milliseconds,
+                        "A scrub has checked {} keys in {} ms",
+                        scrubbed.keys,
+                        scrubbed.milliseconds
+                    );
+                }
                 // Corruption that was found after the view was taken stays.
                 if known.is_some() {
                     corruption.clear(match accept {
@@ -145,5 +159,26 @@ impl Scrubber {
         *self.last.lock() = Some(scrubbed);
         *self.ended.lock() = Some(Instant::now());
         result
+    }
+
+    /// Returns the message for the operator.
+    fn report(&self, Finding { cause, remedy }: &Finding) -> String {
+        self.corruption.note_elsewhere(cause, *remedy);
+        let step = match remedy {
+            Some(remedy) if self.backups.meets(&self.log) || !self.corruption.is_alone() => {
+                format!(", and {remedy}")
+            }
+            Some(remedy) => format!(", and {remedy}. Make a backup now: a repair needs one"),
+            None => {
+                ", but the next start may fail. Make a backup now, before the node stops".to_owned()
+            }
+        };
+        let message = format!("{cause}. The state machine is intact{step}");
+        tracing::error!(
+            target: "aspen::raft::damage",
+            MESSAGE_ID = events::REPAIR_SOURCE_LOST,
+            "A scrub has found that {message}. Check the disk (journalctl -k)"
+        );
+        message
     }
 }

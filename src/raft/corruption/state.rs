@@ -123,6 +123,16 @@ impl CorruptionState {
         storage_failure::report(Operation::Access, path, &cause);
     }
 
+    /// Leaves a trace of corruption that has not touched the state machine.
+    pub(super) fn note_elsewhere(&self, cause: &str, remedy: Option<&str>) {
+        self.change_history(|history| {
+            history.findings += 1;
+            if let Some(remedy) = remedy {
+                history::add_repair(history, cause.to_owned(), remedy);
+            }
+        });
+    }
+
     pub(crate) fn found(&self, cause: String) {
         *self.repaired_by.lock() = None;
         self.now.send_if_modified(|now| {

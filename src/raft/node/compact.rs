@@ -28,19 +28,27 @@ impl Node {
         };
         let node = self.clone();
         // The thread keeps the turn, even if the caller no longer waits for the result.
-        let compacting = OPERATORS.run(move || compact(&node, turn.path()));
+        let compacting = OPERATORS.run(move || {
+            let compacted = compact(&node, turn.path());
+            let discarded = storage::discard_snapshot(turn.path());
+            compacted.and_then(|done| Ok(discarded.map(|()| done)?))
+        });
         match compacting.await.map_err(|_| RequestError::Stopping)? {
             Ok(done) => Ok(done),
             Err(StorageError::Open(OpenError::Foreign { found, cure, .. })) => Err(
                 CommandError::Refused(format!("a compaction would lose {found}; {cure}")),
             ),
+            Err(error @ StorageError::InUse { .. }) => Err(CommandError::Refused(format!(
+                "nothing was compacted: {error}, and try again"
+            ))),
             Err(error @ StorageError::Behind(_)) => Err(CommandError::NotYet(error.to_string())),
             Err(error) => Err(self.storage_failed(Operation::Compaction, error).into()),
         }
     }
 }
 
-fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
+/// Makes the copy at `to`. The caller holds the turn, and removes what is left there.
+pub(super) fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
     node.0.context.condition.corruption.ensure_intact()?;
     let machine = &node.0.context.state_machine;
     // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
@@ -49,10 +57,8 @@ fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
     let (began, before) = (Instant::now(), machine.sizes().database);
     // Closed at once: closing it later would drop SQLite's locks on the new state machine.
     drop(durable::create_new(to)?);
-    let compacted = machine.compact(to, &|range, bytes| node.read_log(range, bytes));
-    let discarded = storage::discard_snapshot(to);
-    let (compacted, after) = (compacted?, machine.sizes().database);
-    discarded?;
+    let compacted = machine.compact(to, &|range, bytes| node.read_log(range, bytes))?;
+    let after = machine.sizes().database;
     if compacted {
         let milliseconds = milliseconds(began.elapsed());
         tracing::info!(

@@ -1,6 +1,9 @@
 //! The node's handle for what `corruption` decides and does.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
 use crate::format::wire::api::corruption::{Damage, Integrity, Scrubbed};
@@ -14,11 +17,15 @@ use crate::raft::error::report_storage_failure;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
+use crate::raft::tasks::log_compaction::PURGE_TIMEOUT;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::{CommandError, Consistency, Corruption, RequestError, ServeError};
 use crate::storage::log::LogError;
 use crate::storage::{QueryResult, StateMachine, StorageError};
 use crate::telemetry::storage_failure::Operation;
+
+/// How often a scrub looks whether the corrupt entries that it has found are gone.
+const PURGE_POLL: Duration = Duration::from_millis(50);
 
 /// Reads what earlier starts have recorded about corruption, scrubs and backups.
 pub(super) async fn load(
@@ -39,7 +46,7 @@ pub(super) async fn load(
         if let Some(cause) = found {
             corruption.found(cause);
         }
-        let scrubber = Scrubber::load(&state_machine, &corruption, dir.path(), &log)?;
+        let scrubber = Scrubber::load(&state_machine, &corruption, &backups, dir.path(), &log)?;
         let comparison = ComparisonState::new(Digests::new(scrubber));
         Ok((comparison, backups))
     })
@@ -173,10 +180,11 @@ impl Node {
             |reason: &str| CommandError::Refused(format!("no row was accepted: {reason}"));
         if !accept || corruption.now().is_none() {
             let scrubbed = self.scrub_once(false).await?;
-            if !accept || scrubbed.damage.is_none() && corruption.is_alone() {
+            let is_intact = scrubbed.damage.is_none() || corruption.now().is_none();
+            if !accept || is_intact && corruption.is_alone() {
                 return Ok(scrubbed);
             }
-            if scrubbed.damage.is_none() {
+            if is_intact {
                 return Err(refused("this node's data is not corrupt"));
             }
         }
@@ -195,7 +203,17 @@ impl Node {
             Err(error) if error.corruption().is_none() => {
                 Err(self.request_error(Operation::Scrub, error))
             }
-            _ => digests.scrubber.last().ok_or(RequestError::Stopping),
+            _ => {
+                let scrubbed = digests.scrubber.last().ok_or(RequestError::Stopping);
+                // The operator may restart the node next, and a start refuses corrupt entries.
+                let discarded = async {
+                    while self.0.context.log.corrupt_up_to().is_some() {
+                        sleep(PURGE_POLL).await;
+                    }
+                };
+                let _ = timeout(PURGE_TIMEOUT, discarded).await;
+                scrubbed
+            }
         }
     }
 }

@@ -112,6 +112,19 @@ impl Digests {
             .0)
     }
 
+    /// Scrubs if the rows have no checksum, and a scrub that is under way does not give them one.
+    pub(crate) async fn scrub_if_unchecked(&self) -> Result<(), StorageError> {
+        let turn = Arc::clone(&self.scrubber.turn).lock_owned().await;
+        let machine = Arc::clone(&self.scrubber.machine);
+        let has_checksum = OPERATORS.run(move || machine.has_checksum()).await;
+        if !has_checksum.unwrap_or(Err(StorageError::Closed))? {
+            let accept = false;
+            self.compute(None, WholeRead::Scrub { turn, accept })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// A scrub, unless one is under way: a comparison cannot wait for that.
     pub(crate) fn scrub_if_idle(&self) -> WholeRead {
         let turn = Arc::clone(&self.scrubber.turn).try_lock_owned();

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use super::lock::require_readable_sqlite;
 use super::redb::{EntryScan, RedbReader};
@@ -17,17 +18,26 @@ impl Source {
     ///
     /// If the last commit is torn, this reads the one before, as redb would: see [`Self::commit`].
     pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
-        let source = Self::unlocked(path)?;
+        Self::peek_until(path, role, Arc::default())
+    }
+
+    /// Like [`Self::peek`], for long reads that end once `stop` is true.
+    pub(crate) fn peek_until(
+        path: &Path,
+        role: FileRole,
+        stop: Arc<AtomicBool>,
+    ) -> Result<Self, SourceError> {
+        let source = Self::unlocked(path, stop)?;
         source.require_role(role)?;
         Ok(source)
     }
 
-    fn unlocked(path: &Path) -> Result<Self, SourceError> {
+    fn unlocked(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let (file, identity) = identify(path)?;
         if identity.kind == Kind::Sqlite {
             require_readable_sqlite(path)?;
         }
-        let mut unopened = LockedSource::new(path, file, identity, Arc::default())?;
+        let mut unopened = LockedSource::new(path, file, identity, stop)?;
         if let Some(trees) = unopened.trees()
             && trees.is_torn()?
         {
@@ -45,7 +55,7 @@ impl Source {
 /// the file is missing or unreadable, because the membership then still guards the id.
 pub(crate) fn legacy_node_ids(metadata: &Path) -> Vec<u64> {
     let mut found = Vec::new();
-    if let Ok(source) = Source::unlocked(metadata)
+    if let Ok(source) = Source::unlocked(metadata, Arc::default())
         && let Reader::Redb(reader) = &source.reader
     {
         let _ = reader.scan_entries(NODE_METADATA, EntryScan::From(0), &mut |id, record| {

@@ -8,7 +8,7 @@
 //!
 //! Readers see an operation as soon as it is queued; only [`Log::meta`] reads what is durable. The
 //! bounds and the newest entries are in memory (`recent_entries`), and so is the vote. Older
-//! entries are in the `file`, which `inspect` checks when it is opened.
+//! entries are in the `file`, which `inspect` samples when it is opened, and `scrub` checks in full.
 //!
 //! Invariants:
 //!
@@ -41,6 +41,7 @@ mod inspect;
 mod queue;
 mod recent_entries;
 mod redb_backend;
+mod scrub;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -112,7 +113,7 @@ enum WriterMode {
 
 impl Log {
     /// Opens the log at `path`, or makes an empty one whose entries go on after `begins_after`. A
-    /// log that was not closed is repaired first, which reads all of it.
+    /// short log that was not closed is repaired first, which reads all of it.
     ///
     /// # Errors
     /// When the file cannot be made or opened, is in an older format, is no log, or shows corruption at
@@ -332,7 +333,11 @@ impl Log {
                 if state.recent.truncations != truncations || state.recent.begin > start {
                     continue 'again;
                 }
-                let read = read?;
+                let read = read.inspect_err(|error| {
+                    if matches!(error, LogError::Damaged { .. }) {
+                        file.corruption.get_or_init(|| error.clone());
+                    }
+                })?;
                 if read.entries.is_empty() && !read.reached_limit {
                     return Err(error::missing(&file.path, next));
                 }
@@ -418,6 +423,10 @@ impl Log {
     #[must_use]
     pub fn work(&self) -> Work {
         self.queue().work()
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.queue().state().closing
     }
 
     /// How many syncs have begun.

@@ -72,7 +72,7 @@ pub(super) struct QueuedLog {
     /// How many operations were queued so far.
     count: u64,
     pub(super) flusher_state: FlusherState,
-    closing: bool,
+    pub(super) closing: bool,
     /// Why nothing can be written any more.
     pub(super) failed: Option<LogError>,
 }

@@ -252,6 +252,11 @@ impl RecentEntries {
         self.sizes = measured;
     }
 
+    /// Whether the log has more than `bytes` bytes, approximately.
+    pub(super) fn exceeds(&self, bytes: u64) -> bool {
+        self.index_for_last(bytes) > self.begin
+    }
+
     /// See [`Log::index_for_last`](super::Log::index_for_last).
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
         self.sizes.index_for_last(bytes)

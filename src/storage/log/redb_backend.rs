@@ -1,5 +1,5 @@
-//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), and
-//! syncs are counted.
+//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), syncs
+//! are counted, and no header is written that a start would take for a corrupt one.
 
 use std::io;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use redb::StorageBackend;
 
+use crate::format::redb::header::{Header, HeaderError};
 use crate::os::system_resources::Exhausted;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::check_and_open::forward_close_and_locks;
@@ -44,11 +45,24 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset == 0 && hides_newer_commit(data) {
+            return Ok(());
+        }
         self.enospc_retry
             .retry(|| self.file.write(offset, data), exhausted)
     }
 
     forward_close_and_locks!();
+}
+
+/// Whether `data` is the header of the first phase of a two-phase commit that follows another one. It has
+/// the new commit beside a flag that still names the old one, just as if a bit of that flag had flipped.
+/// The commit does not count before the second phase, which writes the whole header again.
+fn hides_newer_commit(data: &[u8]) -> bool {
+    let header = data
+        .first_chunk()
+        .and_then(|bytes| Header::parse(*bytes, 0).ok());
+    header.is_some_and(|it| matches!(it.commit(), Err(HeaderError::StalePrimary { .. })))
 }
 
 /// The exhausted resource, if a write failed for lack of space.

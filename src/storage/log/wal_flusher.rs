@@ -12,7 +12,7 @@ use redb::ReadableTable as _;
 
 use super::LogError;
 use super::disk_interface::Disk;
-use super::file::{Tables, save_committed, save_position};
+use super::file::{LONG_BYTES, Tables, save_committed, save_position};
 use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
@@ -21,7 +21,9 @@ use crate::os::panics::{self, assert_invariant};
 use crate::os::threads;
 
 /// Entries that are purged in one transaction: under a millisecond of work.
-const PURGE_STEP: u64 = 4096;
+const PURGE_STEP: usize = 4096;
+/// A step also ends after so many bytes, because redb reads the entries that it removes.
+const PURGE_STEP_BYTES: usize = 8 << 20;
 
 /// A job for the flusher.
 pub(super) enum FlusherJob {
@@ -46,7 +48,14 @@ impl FlushBatch {
     /// Writes the batch to the file. If this completes the running purge, returns the last purged
     /// entry.
     pub(super) fn write(&self, queue: &WriteQueue) -> Result<Option<LogId>, LogError> {
-        let written = queue.file.write(|tables| {
+        let file = &queue.file;
+        let corrupt_up_to = *file.corrupt_up_to.lock();
+        let ends_corruption = |upto: &LogId| corrupt_up_to.is_some_and(|last| last <= upto.index);
+        let is_long = queue.state().recent.exceeds(LONG_BYTES);
+        let purge_by_copy = self
+            .purge
+            .filter(|upto| ends_corruption(upto) || !is_long && file.is_worth_copying());
+        let written = file.write(is_long, |tables| {
             for change in &self.changes {
                 apply(tables, change)?;
             }
@@ -57,12 +66,19 @@ impl FlushBatch {
                 Some(mark) => drop(tables.meta.insert(MARK, &*mark.encode())?),
                 None => wal::retire(&mut tables.meta)?,
             }
-            match self.purge {
+            match self.purge.filter(|_| purge_by_copy.is_none()) {
                 Some(upto) => Ok(purge_step(tables, upto)?.then_some(upto)),
                 None => Ok(None),
             }
         });
-        let purged = written.map_err(|error| LogError::of("write to", &queue.file.path, error))?;
+        let mut purged = written.map_err(|error| LogError::of("write to", &file.path, error))?;
+        if let Some(upto) = purge_by_copy {
+            // Without a copy, the next flushes purge as usual.
+            purged = file.replace_with_entries_after(upto)?.then_some(upto);
+            file.corrupt_up_to
+                .lock()
+                .take_if(|last| *last <= upto.index);
+        }
         queue
             .state()
             .mark_flushed(self.last_operation, self.committed);
@@ -203,8 +219,14 @@ fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error>
 /// Removes the oldest [`PURGE_STEP`] entries, but none after `upto`, and saves the purged position.
 /// Returns whether the purge has reached `upto`.
 fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error> {
-    let first = tables.entries.first()?.map(|(index, _)| index.value());
-    let last = first.map(|first| first.saturating_add(PURGE_STEP - 1));
+    let (mut last, mut bytes) = (None, 0);
+    for entry in tables.entries.range(..=upto.index)?.take(PURGE_STEP) {
+        let (index, entry) = entry?;
+        (last, bytes) = (Some(index.value()), bytes + entry.value().len());
+        if bytes >= PURGE_STEP_BYTES {
+            break;
+        }
+    }
     // To save the purged position, this step needs the log id of the last entry that it removes. If
     // that entry cannot be read, the step removes everything up to `upto`, whose id is known.
     let mut position = upto;

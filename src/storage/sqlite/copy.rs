@@ -96,6 +96,7 @@ impl SharedDatabase {
     pub(super) fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
         // The copy would lose a table that an operator has added.
         self.on_intact_pages(|| Ok(self.pool.read(|it| Ok(schema::check(it, &self.path)))??))?;
+        self.wait_until_unused()?;
         // A descriptor that is opened later would not learn of an error in the writeback. And one
         // that is closed after the exchange would drop SQLite's locks.
         let file = durable::open(to).map_err(|source| StorageError::file(to, source))?;

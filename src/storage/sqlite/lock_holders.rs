@@ -1,21 +1,92 @@
-//! Names the processes that hold locks on a database, for error messages.
+//! Finds the other processes that have a database open, or hold locks on it.
 //!
 //! In write-ahead-log mode a lock is one byte of the `-shm` file
 //! (<https://www.sqlite.org/walformat.html>, section 2.3). The kernel lists who holds which
-//! byte. This module opens only `/proc`: closing a file of the database would drop
-//! this process's own locks on it.
+//! byte. For a database that the node has open, this module opens only `/proc`: closing a file of the
+//! database would drop this process's own locks on it.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::fs::{durable, names, shell_quote};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::{F_UNLCK, F_WRLCK};
+use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
+use crate::fs::{durable, lock, names, shell_quote};
+use crate::storage::StorageError;
+
+/// The bytes of the database that a connection locks from its first read until it is closed.
+const SHARED: (i64, i64) = (0x4000_0002, 510);
 /// The byte that a writer locks.
 const WRITE: u64 = 120;
 /// The bytes that readers of the write-ahead log lock.
 const READ: std::ops::RangeInclusive<u64> = 123..=127;
+
+/// Fails if another process has the database of a stopped node open.
+pub(crate) fn require_unused(path: &Path) -> Result<(), StorageError> {
+    durable::open(path).map_or(Ok(()), |file| require_no_other_user(path, &file))
+}
+
+/// Fails if another process has the database `file` open, even without a transaction. A sandbox may hide
+/// that process in `/proc`, but not its lock. Only the exchange itself notices a hidden process that has
+/// not read yet.
+pub(super) fn require_no_other_user(path: &Path, file: &File) -> Result<(), StorageError> {
+    let mut processes = with_descriptor_of(path, file);
+    let locker = locker_of(file);
+    if processes.is_empty() && locker.is_none() {
+        return Ok(());
+    }
+    // A process in another PID namespace has the ID 0 here.
+    processes.extend(
+        locker
+            .and_then(|id| u32::try_from(id).ok())
+            .filter(|id| *id > 0),
+    );
+    Err(in_use(path, processes))
+}
+
+/// The error for a database that `processes` have open; there are none if they are not known.
+pub(super) fn in_use(path: &Path, processes: BTreeSet<u32>) -> StorageError {
+    StorageError::InUse {
+        path: path.to_owned(),
+        holder: describe(path, processes),
+    }
+}
+
+/// The ID of another process whose connection has read the database `file`.
+fn locker_of(file: &File) -> Option<i32> {
+    let mut lock = lock::range(F_WRLCK, SHARED).ok()?;
+    fcntl(file, FcntlArg::F_GETLK(&mut lock)).ok()?;
+    (i32::from(lock.l_type) != F_UNLCK).then_some(lock.l_pid)
+}
+
+/// The other processes that have `file` open, of those that this process may inspect.
+#[allow(clippy::disallowed_methods)] // the kernel makes these links
+fn with_descriptor_of(path: &Path, file: &File) -> BTreeSet<u32> {
+    let identity = |it: std::fs::Metadata| (it.dev(), it.ino());
+    let (Ok(own), Ok(processes)) = (file.metadata().map(identity), all_processes()) else {
+        return BTreeSet::new();
+    };
+    let users = processes.flatten().filter(|process| {
+        let is_database = |open: FDInfo| {
+            // The name comes first, because a look at any other file might wait for a dead mount.
+            let link = format!("/proc/{}/fd/{}", process.pid, open.fd);
+            matches!(open.target, FDTarget::Path(it) if it.file_name() == path.file_name())
+                && std::fs::metadata(link).is_ok_and(|it| identity(it) == own)
+        };
+        process.fd().is_ok_and(|all| all.flatten().any(is_database))
+    });
+    let ids = users.map(|process| process.pid.cast_unsigned());
+    // `/proc` may belong to another PID namespace, in which this process has another ID.
+    let myself = Process::myself().map(|it| it.pid.cast_unsigned());
+    myself.map_or_else(
+        |_| BTreeSet::new(),
+        |myself| ids.filter(|id| *id != myself).collect(),
+    )
+}
 
 /// Names the other process that holds the write lock of the database at `path`.
 pub(super) fn writer(path: &Path) -> String {
@@ -33,7 +104,10 @@ fn other_holders(path: &Path, is_wanted: impl Fn(u64, u64) -> bool) -> String {
     let inode = durable::metadata(&index).map_or(0, |metadata| metadata.ino());
     // A service in a sandbox may not see this file.
     let locks = read_proc_file("/proc/locks").unwrap_or_default();
-    let processes = holders(&locks, std::process::id(), inode, is_wanted);
+    describe(path, holders(&locks, std::process::id(), inode, is_wanted))
+}
+
+fn describe(path: &Path, processes: BTreeSet<u32>) -> String {
     let named: Vec<_> = processes.into_iter().map(describe_process).collect();
     match named.is_empty() {
         true => format!(

@@ -4,17 +4,19 @@
 //!    not changed yet.
 //! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a write-ahead log
-//!    that is left beside the new database**. Close the database. Remove the write-ahead log and
-//!    its index, which still exist if another process (a `sqlite3` shell) has the database open.
+//!    that is left beside the new database**. Close the database, and remove its other files.
 //! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
 //!    another program has put one in its place, that one stays, and the node ends.
 //! 5. Open the file that now has the name, and resume checkpoints, writer and readers.
 //!
 //! A crash is safe at any point: the write-ahead log is empty before it is removed, and the new
-//! database is complete without one. A process that has the old database open continues with the
-//! old file only: SQLite notices that its file has moved, and deletes no write-ahead log. Only a
-//! corrupt database can lose its write-ahead log in step 3; the Raft log has those entries.
+//! database is complete without one. Only a corrupt database can lose its write-ahead log in step 3;
+//! the Raft log has those entries.
+//!
+//! Nothing is exchanged while another process has the database open. That process would stay on the old
+//! file, and miss all later writes without an error.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::SharedDatabase;
 use super::checkpoint::{Checkpointer, TRUNCATE};
 use super::write::SqliteWriter;
+use super::{SharedDatabase, lock_holders};
 use crate::format::sqlite;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names, other_writers};
@@ -41,29 +43,42 @@ impl SharedDatabase {
     /// Replaces the database with the verified copy at `from`.
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
         let applied = snapshot_file::inspect_snapshot(from)?;
+        self.wait_until_unused()?;
         self.copy_migration_records(from)?;
         self.replace_with(from, || Ok(applied.clone()))?;
+        // `from` is a temporary name: if this fails, the next start removes the former database.
+        let _ = durable::remove(from);
         Ok(applied)
     }
 
+    /// Fails if another process keeps the database open.
+    pub(super) fn wait_until_unused(&self) -> Result<(), StorageError> {
+        retry_while_used(|| self.require_no_other_user())
+    }
+
+    fn require_no_other_user(&self) -> Result<(), StorageError> {
+        // The descriptor must not outlive an exchange: closing it would drop SQLite's new locks.
+        let _blocks_install = self.snapshots.read_recursive();
+        let file = self
+            .writer
+            .lock()
+            .as_ref()
+            .map(|it| Arc::clone(&it.database));
+        lock_holders::require_no_other_user(&self.path, &*file.ok_or(StorageError::Closed)?)
+    }
+
     /// Steps 2 to 5. `finish` runs while no entry is applied, maybe more than once. It leaves the
-    /// file at `from` durable and closed, and returns what that file has applied.
+    /// file at `from` durable and closed, and returns what that file has applied. Afterwards, `from` names
+    /// the former database, if the file system can exchange two names.
     pub(super) fn replace_with(
         &self,
         from: &Path,
         mut finish: impl FnMut() -> Result<Applied, StorageError>,
     ) -> Result<(), StorageError> {
-        let mut deadline = None;
-        loop {
-            let result = self.exchange_and_reopen(from, &mut finish);
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + EXCHANGE_TIME);
-            match result {
-                Err(StorageError::Pinned { .. }) if Instant::now() < deadline => {
-                    std::thread::sleep(EXCHANGE_PAUSE);
-                }
-                result => return result,
-            }
-        }
+        retry_while_used(|| {
+            self.require_no_other_user()?;
+            self.exchange_and_reopen(from, &mut finish)
+        })
     }
 
     fn exchange_and_reopen(
@@ -105,6 +120,7 @@ impl SharedDatabase {
             && !self.stop.load(Ordering::Relaxed)
         {
             _retired = None;
+            let _ = durable::remove(from);
             std::thread::sleep(EXCHANGE_PAUSE);
             reopened = self.reopen(&mut checkpointer, &mut writer);
         }
@@ -173,24 +189,20 @@ impl SharedDatabase {
         }
         *checkpointer = None;
         *writer = None;
-        // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        // Another program may have the old database open. After its first read, that program also
-        // has the old write-ahead log and index open, and keeps using these: that is harmless. If
-        // it has not read yet, it would later open the new write-ahead log and index by name, and
-        // checkpoint their content into the old file. So refuse the exchange in that case.
-        let [_, index, _] = names::sqlite_companions(&self.path);
-        let is_open_elsewhere =
-            |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
-        if is_open_elsewhere(&self.path) && !is_open_elsewhere(&index) {
-            return Err(self.pinned_error());
-        }
+        let require_unused = || match other_writers::is_open_elsewhere(old.file()) {
+            true => Err(lock_holders::in_use(&self.path, BTreeSet::new())),
+            false => Ok(()),
+        };
+        require_unused()?;
         for companion in names::sqlite_companions(&self.path) {
             durable::remove(&companion)?;
         }
         durable::fsync_parent(&self.path)?;
-        if !old.replace_and_unlink(&self.path, from)? {
+        // A program may have come during the sync.
+        require_unused()?;
+        if !old.replace(&self.path, from)? {
             return Err(StorageError::Replaced(self.path.clone()));
         }
         Ok(old)
@@ -207,6 +219,23 @@ impl SharedDatabase {
             .store(opened.has_page_checksums, Ordering::Relaxed);
         *writer = Some(opened);
         Ok(())
+    }
+}
+
+/// Repeats `work` for [`EXCHANGE_TIME`] while another program is in its way.
+fn retry_while_used(
+    mut work: impl FnMut() -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let mut deadline = None;
+    loop {
+        let result = work();
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + EXCHANGE_TIME);
+        match result {
+            Err(error) if error.locked().is_some() && Instant::now() < deadline => {
+                std::thread::sleep(EXCHANGE_PAUSE);
+            }
+            result => return result,
+        }
     }
 }
 

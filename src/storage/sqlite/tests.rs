@@ -295,8 +295,6 @@ fn snapshot_in(dir: &TempDir) -> PathBuf {
     snapshot
 }
 
-/// Also with another connection still open on the old file: the old log must not be replayed into
-/// the new file, nor may closing that connection remove the new log.
 #[test]
 fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
@@ -304,17 +302,11 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     let record = "INSERT INTO aspen_migrations VALUES ('id', 'then', 'fingerprint', '{}')";
     let tool = Connection::open(&path).unwrap();
     tool.execute_batch(record).unwrap();
+    drop(tool);
     let snapshot = snapshot_in(&dir);
     load(&store, 500..600);
     store.install_snapshot(&snapshot).unwrap();
     load(&store, 100..110);
-    let old: i64 = tool
-        .query_row("SELECT count(*) FROM state_machine_kv", [], |row| {
-            row.get(0)
-        })
-        .unwrap();
-    assert_eq!(old, 100);
-    drop(tool);
     assert!(store.sizes().wal.unwrap() > 0);
     store.close().unwrap();
     drop(store);
@@ -356,6 +348,9 @@ fn a_snapshot_that_a_lock_of_others_keeps_out_is_installed_afterwards() {
         assert_eq!(store.applied().last_applied.unwrap().index, index);
         tool.execute_batch("COMMIT").unwrap();
     }
+    let idle = store.install_snapshot(&snapshot).unwrap_err();
+    assert!(matches!(idle, StorageError::InUse { .. }), "{idle}");
+    drop(tool);
     store.install_snapshot(&snapshot).unwrap();
     load(&store, 100..110);
     assert_eq!(store.applied().last_applied.unwrap().index, 109);

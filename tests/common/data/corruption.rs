@@ -54,3 +54,10 @@ pub fn assert_no_alarm(address: SocketAddr) {
     let status = request_with_retry(address, "GET", "/status", None).json();
     assert_eq!(status["integrity"]["history"]["findings"], 0, "{status}");
 }
+
+/// Makes a backup that no repair finds. A single node may then purge the entries up to it.
+pub fn back_up_elsewhere(address: SocketAddr) {
+    let dir = crate::fixture::scratch();
+    let backup = crate::ctl_at(address, &["backup", dir.to_str().unwrap()]);
+    assert_eq!(backup.code, 0, "{backup:?}");
+}

@@ -93,9 +93,13 @@ fn files(dir: &Path, known: &BTreeSet<String>) -> Vec<(String, u32, Option<Strin
         .map(|entry| {
             let entry = entry.unwrap();
             let name = entry.file_name().into_string().unwrap();
+            let mode = entry.metadata().unwrap().permissions().mode() & 0o7777;
+            // The node has written to this file before it replaced it.
+            if name.starts_with("state-machine.db.backup-") {
+                return (format!("state-machine.db.backup-{TIME}"), mode, None);
+            }
             let sha256 =
                 (!UNHASHED_FILES.contains(&name.as_str())).then(|| read::sha256(&entry.path()));
-            let mode = entry.metadata().unwrap().permissions().mode() & 0o7777;
             (without_timestamps(&name, dir, known), mode, sha256)
         })
         .collect();

@@ -118,6 +118,7 @@ fn keys_are_served_in_every_phase_and_the_log_is_purged_only_after_the_sync() {
     assert!(healthy(address).json().get("migration").is_none());
     assert_eq!(status(address)["migration"]["keys"], 1234);
     eventually("a purge", || status(address)["last_purged"].is_u64());
+    assert_eq!(status(address)["integrity"]["log_meets_backup"], true);
     node.stop().with(0);
     assert_migrated(&dir);
     let found = read::sqlite_table(&dir.join(S), "state_machine_kv");

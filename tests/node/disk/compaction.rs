@@ -216,6 +216,27 @@ fn a_compaction_does_not_drop_a_table_that_an_operator_has_added() {
 }
 
 #[test]
+fn a_compaction_is_refused_while_another_program_has_the_database_open() {
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let compact = || send_request(address, "POST", "/admin/compact", None);
+    let reader = rusqlite::Connection::open(dir.join("state-machine.db")).unwrap();
+    // A connection holds no lock before its first read.
+    for keys in 1..=2 {
+        let refused = compact();
+        assert_eq!(refused.error_code(), "refused", "{refused:?}");
+        let process = format!("process {} (", std::process::id());
+        assert!(refused.body.contains(&process), "{refused:?}");
+        put(address, &keys.to_string(), "later");
+        let count = "SELECT count(*) FROM state_machine_kv";
+        assert_eq!(reader.query_row(count, [], |row| row.get(0)), Ok(keys));
+    }
+    drop(reader);
+    assert_eq!(compact().status, 200);
+}
+
+#[test]
 fn a_node_without_a_file_has_nothing_to_compact() {
     let dir = scratch();
     let mut node = launch(&dir, "memory").start();

@@ -41,6 +41,11 @@ fn migrated() -> (Scratch, PathBuf) {
 
 /// Writes until the log has lost the entries after the migration, and stops the node.
 fn purge_log(dir: &Path) {
+    // The log would reach back to a backup that the node knows of.
+    let mut names = listing(dir).into_iter();
+    let backup = names.find(|name| name.starts_with("state-machine.redb.backup-"));
+    let (backup, hidden) = (dir.join(backup.unwrap()), dir.join("hidden"));
+    rename(&backup, &hidden).unwrap();
     let mut node = node_on(dir).env("ASPEN_RAFT__LOG_KEEP", "1MiB").start();
     let address = node.ready();
     for _ in 0..20 {
@@ -52,6 +57,7 @@ fn purge_log(dir: &Path) {
         |status| status.json()["last_purged"].as_u64() > Some(1_236),
     );
     node.stop().with(0);
+    rename(&hidden, &backup).unwrap();
 }
 
 pub(super) fn shell(dir: &Path, command: &str) {

@@ -36,10 +36,7 @@ pub(in crate::ctl::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) 
             json!({"keys": record.keys, "verification": record.verified}),
         );
     } else if let Ok(Some(data)) = DataSummary::read(dir) {
-        let text = format!(
-            "{}; they were in SQLite already, so there is no copy of them",
-            HumanCount(data.keys)
-        );
+        let text = format!("{}; they were in SQLite already", HumanCount(data.keys));
         sheet.add(
             "keys",
             &text,

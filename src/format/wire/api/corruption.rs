@@ -146,7 +146,7 @@ pub(crate) struct Scrubbed {
     pub(crate) milliseconds: u64,
     /// How many keys it checked; 0 if it found damage.
     pub(crate) keys: u64,
-    /// Null if the data is intact; else what is wrong.
+    /// Null if the state machine, and what a repair of it would need, are intact; else what is wrong.
     #[schema(required)]
     pub(crate) damage: Option<String>,
 }
@@ -169,7 +169,7 @@ pub(crate) struct Integrity {
     /// `aspenctl repair` has a source.
     #[serde(default)]
     pub(crate) log_meets_backup: Option<bool>,
-    /// Whether each page of the SQLite database has a checksum. If not, `aspenctl compact` adds them. Null
+    /// Whether each page of the SQLite database has a checksum. The node adds them as soon as it can. Null
     /// for another backend.
     #[serde(default)]
     pub(crate) page_checksums: Option<bool>,

@@ -12,7 +12,8 @@ use crate::http::routes::openapi::CompactErrors;
 
 /// Rewrites this node's state machine with its live data only, while the node serves. This needs
 /// free space for a copy of that data. The answer comes when it is done; `/status` shows the
-/// progress meanwhile. It goes on if the client disconnects.
+/// progress meanwhile. It goes on if the client disconnects. It is refused while another program has
+/// the database open.
 #[utoipa::path(post, path = "/admin/compact", tag = "storage",
     responses((status = 200, description = "Done", body = Compacted), CompactErrors))]
 pub(crate) async fn compact(State(app): State<AppState>) -> Result<Response, ApiError> {

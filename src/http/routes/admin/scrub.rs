@@ -11,7 +11,8 @@ use crate::http::messages::{build_response, input};
 use crate::http::routes::openapi::ScrubErrors;
 
 /// Reads this node's whole state machine while the node serves, and checks its structure and its
-/// checksum. `/status` shows the progress. The scrub ends if the client disconnects.
+/// checksum. Then checks what a repair would need: the Raft log, and a backup in the data directory.
+/// `/status` shows the progress. The scrub ends if the client disconnects.
 #[utoipa::path(post, path = "/admin/scrub", tag = "storage",
     params(("accept" = Option<bool>, Query, description = "Gives the rows a new checksum as they are. Only on a node without an intact member")),
     responses((status = 200, description = "The scrub has ended; `damage` is its result", body = Scrubbed), ScrubErrors))]

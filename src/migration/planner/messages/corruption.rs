@@ -15,12 +15,13 @@ use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{OpenError, SCHEMA_CORRUPT};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
+use crate::migration::MigrationError;
+use crate::migration::backup::local;
 use crate::migration::planner::decide::inspect::InspectError;
 use crate::migration::planner::facts::contents::identity_in;
 use crate::migration::planner::facts::data_files::log_of;
 use crate::migration::planner::facts::prior_data::{PriorData, is_legacy_node, nightly_backups};
 use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::{MigrationError, history};
 use crate::os::exit::Exit;
 use crate::statefile::reader::sqlite::SqliteError;
 use crate::statefile::reader::{
@@ -212,7 +213,7 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
         return without_legacy_state(dir, state, &log);
     }
     let last_backup = stored_index(log.records.get(LAST_BACKUP_INDEX).map(Vec::as_slice));
-    let last_backup = last_backup.max(history::last_entry_in_backup(dir));
+    let last_backup = last_backup.max(local::newest(dir).map(|it| it.applied));
     let has_source = log.purged.map(|purged| purged.index) <= last_backup;
     Some(recovery(dir, state, &log, has_source))
 }

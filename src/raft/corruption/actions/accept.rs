@@ -22,10 +22,8 @@ use crate::os::blocking_pool::blocking;
 use crate::raft::context::Context;
 use crate::raft::network::{CONNECT_TIME, PeerError, grpc};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
-use crate::raft::tasks::log_compaction;
+use crate::raft::tasks::log_compaction::{self, PURGE_TIMEOUT};
 
-/// openraft delays a purge while it sends those entries, and then does it unasked.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the operator's request waits for steps 3 and 4. They go on afterwards.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SPREAD_POLL: Duration = Duration::from_millis(100);

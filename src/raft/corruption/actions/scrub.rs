@@ -84,11 +84,18 @@ async fn run(digests: &Digests, interval: Duration) {
             .is_none_or(|(age, took)| age >= interval.max(PAUSE_FACTOR * took) + slack);
         let is_due =
             !interval.is_zero() && is_old && started.elapsed() >= FIRST_DELAY.min(interval) + slack;
-        let is_wanted = corruption.now().is_none() && (lacks_checksum || is_due);
-        if (std::mem::take(&mut was_corrupt) || is_wanted)
-            && !scrubber.machine.is_migrating()
-            && let Err(error) = digests.scrub(false).await
-        {
+        let is_intact = corruption.now().is_none();
+        let is_wanted = std::mem::take(&mut was_corrupt) || is_intact && is_due;
+        let scrubbed = if scrubber.machine.is_migrating() {
+            Ok(())
+        } else if is_wanted {
+            digests.scrub(false).await.map(drop)
+        } else if is_intact && lacks_checksum {
+            digests.scrub_if_unchecked().await
+        } else {
+            Ok(())
+        };
+        if let Err(error) = scrubbed {
             // A full disk and a lock have their own messages.
             if !error.is_full() && error.locked().is_none() {
                 report_storage_failure(Operation::Scrub, &scrubber.data_dir, error);

@@ -20,7 +20,7 @@ pub(super) struct Faults {
     /// The only file that they apply to; `None` for both.
     pub(super) only: Mutex<Option<DiskFile>>,
     /// Bytes that were read.
-    read: AtomicU64,
+    pub(super) read: AtomicU64,
     /// Whether syncing waits.
     held: Mutex<bool>,
     released: Condvar,

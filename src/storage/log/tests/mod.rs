@@ -3,6 +3,7 @@
 
 mod disk;
 mod files;
+mod long_and_corrupt;
 mod model;
 mod order;
 mod unflushed;

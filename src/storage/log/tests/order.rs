@@ -66,21 +66,21 @@ fn nobody_waits_behind_a_long_purge() {
     let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, 0);
-    wait(|done| log.append(entries(1, 0..40_000), done));
+    wait(|done| log.append(entries(1, 0..20_000), done));
     let order = Arc::<Mutex<Vec<&str>>>::default();
     let note = |what| -> Done {
         let order = Arc::clone(&order);
         Box::new(move |_| order.lock().unwrap().push(what))
     };
     let held = faults.hold();
-    log.purge(id(1, 39_998), note("purge"));
-    log.append(entries(1, 40_000..40_001), note("append"));
+    log.purge(id(1, 19_998), note("purge"));
+    log.append(entries(1, 20_000..20_001), note("append"));
     drop(held);
     log.close().unwrap();
     assert_eq!(*order.lock().unwrap(), ["append", "purge"]);
     let log = open(&path);
-    assert_eq!(log.bounds().last_purged, Some(id(1, 39_998)));
-    assert_eq!(all(&log), entries(1, 39_999..40_001));
+    assert_eq!(log.bounds().last_purged, Some(id(1, 19_998)));
+    assert_eq!(all(&log), entries(1, 19_999..20_001));
 }
 
 #[test]

@@ -1,0 +1,172 @@
+//! Gives a SQLite database without page checksums a compaction, which adds them. Such a file comes from a
+//! legacy node or a release before 0.7.0, also as a snapshot.
+//!
+//! 1. A scrub gives the rows a checksum, if they have none. The copy is then compared with it.
+//! 2. The compaction makes its copy at `DataDir::exchange_path`, and exchanges the two names.
+//! 3. The former database becomes a backup. After a kill, the next start does this step.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::compact::compact;
+use super::{Node, RunningNode};
+use crate::fs::durable;
+use crate::migration::backup::local;
+use crate::os::blocking_pool::{OPERATORS, blocking};
+use crate::storage::StorageError;
+use crate::telemetry::{Chain, events};
+
+/// How often the node looks whether the file needs checksums, and whether there is room for them.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a failed attempt is also this many times as long as the attempt took.
+const PAUSE_FACTOR: u32 = 20;
+/// The share of the scrub in the progress.
+const SCRUB_PERCENT: u64 = 50;
+
+impl Node {
+    pub(crate) fn lacks_page_checksums(&self) -> bool {
+        self.0.context.state_machine.has_page_checksums() == Some(false)
+    }
+
+    /// Adds page checksums now, and whenever they are missing later. The result resolves when the first
+    /// attempt has ended.
+    pub(crate) fn keep_page_checksums(&self) -> oneshot::Receiver<()> {
+        let (attempted, first_attempt) = oneshot::channel();
+        tokio::spawn(run(Arc::downgrade(&self.0), attempted));
+        first_attempt
+    }
+
+    /// How far an attempt is.
+    pub(crate) async fn page_checksums_percent(&self) -> u64 {
+        let scrubber = &self.0.service.comparison.digests().scrubber;
+        if let Some(percent) = scrubber.percent() {
+            return u64::from(percent) * SCRUB_PERCENT / 100;
+        }
+        let node = self.clone();
+        let percent = blocking(move || {
+            let copied = durable::metadata(&node.data_dir().exchange_path())
+                .ok()?
+                .len();
+            let share = (copied * (100 - SCRUB_PERCENT)).checked_div(node.live_bytes())?;
+            Some(SCRUB_PERCENT + share)
+        });
+        percent.await.ok().flatten().unwrap_or(0).min(99)
+    }
+
+    /// About the size of a copy. It waits for the disk.
+    fn live_bytes(&self) -> u64 {
+        let machine = &self.0.context.state_machine;
+        let sizes = machine.sizes();
+        let bytes = sizes.database + sizes.wal.unwrap_or(0);
+        bytes.saturating_sub(machine.reclaimable().unwrap_or(0))
+    }
+
+    /// Both files stay, so the copy must not bring the node close to refusing writes.
+    fn require_room_for_checksums(&self) -> Result<(), StorageError> {
+        let space = &self.0.context.space;
+        let Some(now) = space.free() else {
+            return Ok(());
+        };
+        let needed = self.live_bytes() + 2 * now.reserved;
+        if now.free >= needed {
+            return Ok(());
+        }
+        Err(StorageError::NoRoom {
+            dir: space.dir().to_owned(),
+            needed,
+            free: now.free,
+        })
+    }
+
+    async fn add_page_checksums(&self, keeps_former: bool) -> Result<(), StorageError> {
+        let stopped = |_| StorageError::Closed;
+        let node = self.clone();
+        let room = blocking(move || node.require_room_for_checksums());
+        room.await.map_err(stopped)??;
+        self.0
+            .service
+            .comparison
+            .digests()
+            .scrub_if_unchecked()
+            .await?;
+
+        let turn = self.0.snapshot_files.begin_repair().await;
+        let node = self.clone();
+        let adding = OPERATORS.run(move || {
+            let _turn = turn;
+            // An operator's compaction, or a snapshot, may have come first.
+            if !node.lacks_page_checksums() {
+                return Ok(());
+            }
+            let compacted = compact(&node, &node.data_dir().exchange_path());
+            let finished = node.finish_exchange(keeps_former);
+            compacted.and(finished)
+        });
+        adding.await.map_err(stopped)?
+    }
+
+    /// Step 3. It waits for the disk.
+    fn finish_exchange(&self, keeps_former: bool) -> Result<(), StorageError> {
+        let dir = self.data_dir();
+        let is_wanted = keeps_former && !self.lacks_page_checksums();
+        if let Some(backup) = local::keep_former_database(&dir, is_wanted)? {
+            self.0.backup_reach.look_in_data_dir();
+            tracing::info!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::PAGE_CHECKSUMS_ADDED,
+                ASPEN_BACKUP = %backup.display(),
+                "The state machine now has page checksums. The former file is kept as {}",
+                backup.display()
+            );
+        }
+        Ok(())
+    }
+}
+
+async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
+    let Some(node) = running.upgrade().map(Node) else {
+        return;
+    };
+    // A file that lacks checksums only later is a snapshot, and its sender has the data.
+    let mut keeps_former = node.lacks_page_checksums();
+    // If this fails, the next start tries again.
+    let _ = blocking(move || node.finish_exchange(true)).await;
+    let (mut attempted, mut has_warned) = (Some(attempted), false);
+    while let Some(node) = running.upgrade().map(Node) {
+        let began = Instant::now();
+        if !node.lacks_page_checksums() {
+            (keeps_former, has_warned) = (false, false);
+        } else if !node.is_corrupt()
+            && let Err(error) = node.add_page_checksums(keeps_former).await
+        {
+            if matches!(error, StorageError::Closed) {
+                return;
+            }
+            // A reader may stay for months, and some are noticed only after the whole copy is made.
+            if matches!(error, StorageError::InUse { .. }) {
+                return warn(
+                    &error,
+                    "The next start tries again, and so does `aspenctl compact`",
+                );
+            }
+            let is_corrupt = node.0.context.condition.corruption.note(&error);
+            if !is_corrupt && !std::mem::replace(&mut has_warned, true) {
+                warn(&error, "The node keeps trying");
+            }
+        }
+        drop((node, attempted.take()));
+        sleep(POLL_INTERVAL + PAUSE_FACTOR * began.elapsed()).await;
+    }
+}
+
+fn warn(error: &StorageError, next: &str) {
+    tracing::warn!(
+        target: "aspen::storage",
+        MESSAGE_ID = events::PAGE_CHECKSUMS_MISSING,
+        "The node serves without page checksums, so it could return a corrupt value: {}. {next}",
+        Chain(error)
+    );
+}

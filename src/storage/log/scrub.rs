@@ -1,0 +1,74 @@
+//! Checks all of the log's file as the disk has it, while the log is in use.
+
+use super::{Log, LogError, error};
+use crate::fs::durable;
+
+/// Bytes of entries that are read at once. redb reuses no page during a read, so each is short.
+const READ_BYTES: u64 = 1 << 20;
+
+impl Log {
+    /// Checks the metadata records.
+    pub(crate) fn scrub_records(&self) -> Result<(), LogError> {
+        durable::drop_page_cache(self.path());
+        self.queue().file.records().map(drop)
+    }
+
+    /// Checks the entries from `first` on. Ends with [`LogError::Closed`] once `stopped` returns true.
+    pub(crate) fn scrub_entries(
+        &self,
+        first: u64,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<(), LogError> {
+        // The node seldom reads this file, so it loses little with the cached pages.
+        durable::drop_page_cache(self.path());
+        let checked = self.check_entries(first, stopped);
+        durable::drop_page_cache(self.path());
+        checked
+    }
+
+    fn check_entries(&self, mut next: u64, stopped: &dyn Fn() -> bool) -> Result<(), LogError> {
+        let file = &self.queue().file;
+        let end = self.bounds().last.map_or(0, |last| last.index + 1);
+        loop {
+            let state = self.queue().state();
+            next = next.max(state.recent.begin);
+            // A later entry may be only in the WAL so far.
+            let is_in_file = next < state.recent.first_in_memory;
+            let truncations = state.recent.truncations;
+            drop(state);
+            if next >= end {
+                return Ok(());
+            }
+            if stopped() {
+                return Err(LogError::Closed);
+            }
+            let entries = file.read(next, end, READ_BYTES, true)?.entries;
+            self.decode(next, &entries)?;
+            let recent = &self.queue().state().recent;
+            if entries.is_empty() && recent.begin <= next {
+                return match is_in_file && recent.truncations == truncations {
+                    true => Err(error::missing(&file.path, next)),
+                    false => Ok(()),
+                };
+            }
+            next += entries.len() as u64;
+        }
+    }
+
+    /// Gives up the entries up to `index`, because some of them are corrupt. The next purge that covers
+    /// them does not read them.
+    pub(crate) fn mark_corrupt_up_to(&self, index: u64) {
+        *self.queue().file.corrupt_up_to.lock() = Some(index);
+    }
+
+    /// The last entry that was given up, until it is gone from the file.
+    pub(crate) fn corrupt_up_to(&self) -> Option<u64> {
+        *self.queue().file.corrupt_up_to.lock()
+    }
+
+    /// The last entry that is purged or given up.
+    pub(crate) fn last_lost(&self) -> Option<u64> {
+        let corrupt = self.corrupt_up_to();
+        corrupt.max(self.bounds().last_purged.map(|id| id.index))
+    }
+}
