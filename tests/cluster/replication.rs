@@ -177,6 +177,7 @@ fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one
         404
     );
     let second = cluster.start(1);
+    cluster.start(2);
     wait_until_ready(first);
     put(second, "key", "value");
     assert_eq!(value(first, "key").as_deref(), Some("value"));
@@ -191,7 +192,7 @@ fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one
 
 #[test(slow)]
 fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
-    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
+    let mut cluster = Cluster::without_the_third();
     cluster.start(1);
     cluster.start(2);
     // A refusal names the cluster's id, so one with the provisional id would get a line of its own.

@@ -177,12 +177,12 @@ async fn until_all_are_empty(
         let wait = match (&with_data[..], &silent[..]) {
             ([], []) => return true,
             ([], _) => format!(
-                "Waiting for node {}: a new cluster forms only when all initial members have answered",
-                ids(&silent)
+                "Waiting for {}: a new cluster forms only when all initial members have answered",
+                nodes(&silent)
             ),
             _ => format!(
-                "Waiting for a leader: this node is empty, but node {} has data",
-                ids(&with_data)
+                "Waiting for a leader: this node is empty, but there is data on {}",
+                nodes(&with_data)
             ),
         };
         if run.formation_wait.lock().replace(wait.clone()).as_ref() != Some(&wait) {
@@ -191,6 +191,11 @@ async fn until_all_are_empty(
         tokio::time::sleep(ASK_INTERVAL).await;
     }
     false
+}
+
+fn nodes(list: &[u64]) -> String {
+    let noun = if list.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", ids(list))
 }
 
 /// Warns that this node is the only member, if its configuration names other nodes. Either this

@@ -41,7 +41,7 @@ async fn stale(cluster: &Cluster, id: u64, key: &str) -> Option<String> {
 async fn a_node_with_data_of_a_former_cluster_of_the_same_members_is_never_mixed_with_the_new() {
     let (mut cluster, former) = two_empty_and_one_with_data().await;
     for id in [1, 2] {
-        cluster.start(id).await;
+        cluster.start_with_entries(id).await;
     }
     set(cluster.node(1), "new", "kept").await.unwrap();
     assert_ne!(cluster.id().await, former);
@@ -155,8 +155,8 @@ async fn a_node_that_was_alone_does_not_start_beside_the_cluster_that_the_others
     cluster.start_alone(1, false).await;
     set(cluster.node(1), "key", "precious").await.unwrap();
     cluster.stop(1).await;
-    cluster.start(2).await;
-    cluster.start(3).await;
+    cluster.start_with_entries(2).await;
+    cluster.start_with_entries(3).await;
     cluster.id().await;
     let dir = DataDir::new(cluster.dirs[0].path());
     let started = Node::start(&dir, fresh(&dir, Backend::Sqlite), cluster.options(1)).await;

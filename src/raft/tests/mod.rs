@@ -24,8 +24,12 @@ use self::consensus_suite::fresh;
 use super::{AppliedWrite, Consistency, Node, NodeOptions, RaftStatus, RequestError, Tcp};
 use crate::config::settings::PeerFiles;
 use crate::config::settings::{Backend, Protection, Secret};
-use crate::format::entry::Request;
+use crate::format::entry::{Entry, Payload, Request};
+use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
+use crate::os::blocking_pool::in_a_test;
+use crate::raft::start::cluster_formation::initial_membership;
+use crate::storage::log::Log;
 use common::authority::Authority;
 use common::memory::quick_dir;
 
@@ -131,6 +135,28 @@ impl Cluster {
         let dir = DataDir::new(self.dirs[at].path());
         let started = Node::start(&dir, fresh(&dir, self.backends[at]), self.options(id)).await;
         self.running.insert(id, started.unwrap());
+    }
+
+    /// Starts node `id` on a log in which a leader has written once, as a legacy node has it. Such nodes
+    /// need only a majority to form their cluster.
+    async fn start_with_entries(&mut self, id: u64) {
+        let dir = DataDir::new(self.dirs[usize::try_from(id).unwrap() - 1].path());
+        let log = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
+        let members = Payload::Membership(initial_membership(&self.addresses));
+        let entries = (0..)
+            .zip([members, Payload::Blank])
+            .map(|(index, payload)| Entry {
+                log_id: LogId::of(0, 1, index),
+                payload,
+            });
+        let (done, appended) = tokio::sync::oneshot::channel();
+        log.append(
+            entries.collect(),
+            Box::new(|result| done.send(result).unwrap()),
+        );
+        appended.await.unwrap().unwrap();
+        log.close().unwrap();
+        self.start(id).await;
     }
 
     async fn stop(&mut self, id: u64) {

@@ -29,7 +29,7 @@ async fn a_member_that_comes_late_deposes_nobody() {
     let mut cluster = Cluster::new(&SQLITE);
     cluster.election_timeout = SLOW_ELECTION;
     for id in [1, 2] {
-        cluster.start(id).await;
+        cluster.start_with_entries(id).await;
     }
     let leader = cluster.leader().await;
     let term = cluster.node(leader).status().term;
@@ -259,8 +259,8 @@ async fn half_formed() -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_voted_and_has_no_entry_yet_joins_those_who_went_on_without_it() {
     let mut cluster = half_formed().await;
-    cluster.start(1).await;
-    cluster.start(2).await;
+    cluster.start_with_entries(1).await;
+    cluster.start_with_entries(2).await;
     // By now the cluster has another id than the one that node 3 knows.
     cluster.id().await;
     cluster.start(3).await;

@@ -186,11 +186,15 @@ fn a_member_that_one_other_cannot_reach_is_named() {
 fn a_member_without_a_leader_tells_the_service_manager_what_it_waits_for() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.start(1);
-    let waits = "STATUS=Waiting for a leader: 2 of the voters 1, 2, 3 must run";
-    assert!(cluster.wait_for_notification(1, waits));
+    assert!(cluster.wait_for_notification(1, "STATUS=Waiting for nodes 2, 3: a new cluster"));
     cluster.start(2);
     cluster.start(3);
     assert!(cluster.wait_for_notification(1, "STATUS=Ready: sqlite"));
+    cluster.leader();
+    cluster.kill(2);
+    cluster.kill(3);
+    let waits = "STATUS=Waiting for a leader: 2 of the voters 1, 2, 3 must run";
+    assert!(cluster.wait_for_notification(1, waits));
 }
 
 #[test]

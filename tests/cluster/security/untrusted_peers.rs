@@ -30,7 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
 
 /// Starts two of three nodes and writes a key. The test starts node 3 itself.
-fn two_of_three(mut cluster: Cluster, environment: Vec<(&'static str, String)>) -> Cluster {
+fn two_of_three(environment: Vec<(&'static str, String)>) -> Cluster {
+    let mut cluster = Cluster::without_the_third();
     cluster.environment.extend(environment);
     cluster.start(1);
     cluster.start(2);
@@ -103,9 +104,8 @@ fn assert_admitted(cluster: &mut Cluster) {
 #[test(slow)]
 fn a_node_without_the_secret_is_kept_out_until_it_has_it() {
     let secret = |text: &str| (SECRET, text.to_owned());
-    let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let known = vec![secret("what-all-nodes-of-this-cluster-know")];
-    let mut cluster = two_of_three(cluster, known);
+    let mut cluster = two_of_three(known);
     assert_kept_out(
         &cluster,
         &[secret("what-somebody-else-only-guesses-it-is")],
@@ -118,9 +118,8 @@ fn a_node_without_the_secret_is_kept_out_until_it_has_it() {
 #[test(slow)]
 fn a_node_whose_certificate_has_expired_is_kept_out_until_it_has_a_new_one() {
     let authority = Authority::new();
-    let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
-    let mut cluster = two_of_three(cluster, good);
+    let mut cluster = two_of_three(good);
     let expired = authority.environment(authority.sign("expired", &[3], 2021));
     assert_kept_out(&cluster, &expired, "cannot be reached", "was refused");
     for id in [1, 2] {
@@ -217,7 +216,7 @@ fn response_to(
 fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
     let authority = Authority::new();
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
-    let mut cluster = two_of_three(Cluster::slow_to_elect(&["sqlite"; 3]), good);
+    let mut cluster = two_of_three(good);
     let (id, term) = (cluster.cluster_id(1), cluster.status(1)["term"].clone());
     let uses = [ClientAuth, ServerAuth];
     for (host, uses) in [

@@ -115,6 +115,14 @@ impl Cluster {
         Self::from_fixtures(&[backend; 3], "golden", &LEGACY)
     }
 
+    /// A cluster that nodes 1 and 2 can run without having met node 3, which is empty. Only legacy data
+    /// allows that. A busy machine causes no election; none is running.
+    pub fn without_the_third() -> Self {
+        let mut cluster = Self::from_fixtures(&["sqlite"; 3], "golden", &LEGACY[..2]);
+        cluster.environment = vec![(ELECTION, "2500".to_owned())];
+        cluster
+    }
+
     /// Nodes on the fixtures `names` of `set`; none is running.
     pub fn from_fixtures(backends: &[&'static str], set: &str, names: &[&str]) -> Self {
         let cluster = Self::new(backends);

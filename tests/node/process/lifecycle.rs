@@ -44,7 +44,7 @@ fn a_start_that_migrates_reports_its_progress_in_order() {
         "{notifications:#?}"
     );
     // The data names three voters. Whether the node says so before the signal comes is a race.
-    let is_waiting = |message: &&String| message.starts_with("STATUS=Waiting for a leader");
+    let is_waiting = |message: &&String| message.starts_with("STATUS=Waiting for ");
     let later = Vec::from_iter(after[1..].iter().skip_while(is_waiting));
     assert_eq!(later, ["STOPPING=1\nSTATUS=Stopping\n"]);
 

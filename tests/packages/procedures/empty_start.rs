@@ -120,11 +120,11 @@ fn any_unit_refuses_to_start_without_its_disk_before_its_first_backup() {
     ] {
         host.ok(&format!(
             "install -d -o nobody /srv/homeless; systemctl start {unit}; aspenctl put key {unit}
-             systemctl stop {unit}; mv {dir} /root/disk; mkdir {dir}; chown --reference=/root/disk {dir}"
+             systemctl stop {unit}; mkdir -p /root/disk; mv {dir}/* /root/disk"
         ));
         assert!(refusal(&host, unit).contains("/cluster-id-"));
         let served = host.ok(&format!(
-            "rm -r {dir}; mv /root/disk {dir}; systemctl start {unit}; aspenctl get key; systemctl stop {unit}"
+            "mv /root/disk/* {dir}; systemctl start {unit}; aspenctl get key; systemctl stop {unit}"
         ));
         assert_eq!(served, unit);
     }
