@@ -4,7 +4,7 @@
 //! - `durable`: creates, renames and removes files. It accesses them through `directory_handle`;
 //!   SQLite accesses them through `sqlite_vfs`.
 //! - `temporary_file`: a file that gets its name only when it is complete.
-//! - `other_writers`: whether another program has a file open for writing.
+//! - `open_elsewhere`: whether another program has a file open.
 //! - `page_cache`: what the kernel has cached of a file, and whether the disk still holds that.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
@@ -17,7 +17,7 @@ mod directory_handle;
 pub mod durable;
 pub mod lock;
 pub mod names;
-pub mod other_writers;
+pub mod open_elsewhere;
 pub(crate) mod page_cache;
 pub(crate) mod privacy;
 pub(crate) mod reserve;

@@ -334,6 +334,7 @@ fn a_flipped_bit_in_the_schema_is_corruption_and_an_added_index_is_not() {
         let at = at.unwrap();
         let opened = std::fs::File::options().write(true).open(&file).unwrap();
         opened.write_all_at(&[intact[at] ^ 1], at as u64).unwrap();
+        drop(opened);
         assert_eq!(ctl(&dir, address, &["scrub"]).code, 65, "{text}");
         assert_degraded(&dir, address);
         node.stop().with(0);

@@ -29,7 +29,7 @@ use super::write::SqliteWriter;
 use super::{SharedDatabase, lock_holders};
 use crate::format::sqlite;
 use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names, other_writers};
+use crate::fs::{durable, names, open_elsewhere};
 use crate::storage::{Applied, StorageError, snapshot_file};
 
 /// How long an exchange is tried while another program has the database open. Many have it only for
@@ -191,7 +191,7 @@ impl SharedDatabase {
         *writer = None;
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        let require_unused = || match other_writers::is_open_elsewhere(old.file()) {
+        let require_unused = || match open_elsewhere::is_open_elsewhere(old.file()) {
             true => Err(lock_holders::in_use(&self.path, BTreeSet::new())),
             false => Ok(()),
         };
