@@ -147,7 +147,10 @@ fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     let secret = (SECRET, "what-all-nodes-of-this-cluster-know".to_owned());
     // A long election timeout prevents elections on a busy machine, which would add log lines.
     cluster.environment = vec![secret, (ELECTION, "5000".to_owned())];
-    let cluster = cluster.started();
+    // Node 1 comes last, so it never misses a member, and logs no later line about reaching one.
+    for id in [3, 2, 1] {
+        cluster.start(id);
+    }
     cluster.leader();
     cluster.cluster_id(1);
     let lines = || {
