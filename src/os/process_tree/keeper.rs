@@ -21,11 +21,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
 
 use super::descendants;
@@ -129,7 +129,7 @@ fn keep(mut socket: &UnixStream, mut command: Command) -> io::Result<()> {
     let command = match command.spawn() {
         Ok(child) => id_of(&child),
         Err(error) => {
-            report(-error.raw_os_error().unwrap_or(nix::libc::EINVAL));
+            report(-error.raw_os_error().unwrap_or(libc::EINVAL));
             return Ok(());
         }
     };
@@ -140,17 +140,19 @@ fn keep(mut socket: &UnixStream, mut command: Command) -> io::Result<()> {
 
     let (mut deadline, mut is_killing) = (None, false);
     loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(id, code)) if id == command => report(code << 8),
-            Ok(WaitStatus::Signaled(id, signal, _)) if id == command => report(signal as i32),
-            Err(nix::Error::ECHILD) => return Ok(()),
-            Ok(WaitStatus::StillAlive) if is_killing => {
+        let mut status = 0;
+        // SAFETY: the call only writes to `status`. nix's wrapper fails on a real-time signal.
+        match unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
+            // No child is left.
+            -1 => return Ok(()),
+            0 if is_killing => {
                 for process in descendants(Pid::this(), &[]) {
                     let _ = kill(process.id, Signal::SIGKILL);
                 }
                 sleep(KILL_INTERVAL);
             }
-            Ok(WaitStatus::StillAlive) => is_killing = !wait(socket, &exits, &mut deadline),
+            0 => is_killing = !wait(socket, &exits, &mut deadline),
+            id if id == command.as_raw() => report(status),
             _ => {}
         }
     }
