@@ -38,8 +38,9 @@ pub(crate) struct ClusterRecord {
     #[serde(default)]
     pub(crate) index: u64,
     pub(crate) data_dir: PathBuf,
-    /// Of the data directory, like `inode`.
+    /// Of the data directory, like `file_system` and `inode`.
     mount_point: PathBuf,
+    file_system: Option<u64>,
     inode: Option<u64>,
     /// Without `.service`.
     unit: Option<String>,
@@ -91,10 +92,12 @@ impl ClusterRecord {
     }
 
     /// The mount point at which the disk of this data directory is missing. What the directory holds now
-    /// was hidden under that disk. A sandbox can make mount points of its own, so the inode must differ too.
+    /// was hidden under that disk. A sandbox can make mount points of its own, so the directory must be
+    /// another one too. Either of its numbers alone can change at a boot, on XFS or on an overlay.
     pub(crate) fn missing_mount(&self, config: &LoadedConfig) -> Option<PathBuf> {
         let data_dir = data_dir(config);
         let is_missing = self.is_for(&data_dir)
+            && self.file_system != places::file_system(&data_dir)
             && self.inode != places::inode(&data_dir)
             && !places::mount_point(&data_dir).starts_with(&self.mount_point);
         is_missing.then(|| self.mount_point.clone())
@@ -129,6 +132,7 @@ impl ClusterRecord {
         let data_dir = data_dir(config);
         let mut record = Self {
             mount_point: places::mount_point(&data_dir),
+            file_system: places::file_system(&data_dir),
             inode: places::inode(&data_dir),
             unit: own_unit::node_service().map(str::to_owned),
             config_file: config_file(config),

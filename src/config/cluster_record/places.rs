@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 
 use crate::config::backup_origins::ORIGINS_DIR;
@@ -98,6 +99,10 @@ pub(super) fn mount_point(path: &Path) -> PathBuf {
         .ancestors()
         .take_while(|dir| device(dir) == device(&existing));
     on_same_device.last().unwrap_or(path).to_owned()
+}
+
+pub(super) fn file_system(dir: &Path) -> Option<u64> {
+    Some(statvfs(dir).ok()?.filesystem_id())
 }
 
 pub(super) fn inode(dir: &Path) -> Option<u64> {

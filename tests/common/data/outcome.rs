@@ -82,7 +82,10 @@ pub fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
             None => without_timestamps(line, root, known),
         });
         let text = lines.collect::<Vec<_>>().join("\n");
-        outcome.config = Some((crate::listing(&root.join("etc")), text));
+        let mut names = crate::listing(&root.join("etc"));
+        // Its name depends on `root`, and only a node that has served writes it.
+        names.retain(|name| !name.starts_with("cluster-id-"));
+        outcome.config = Some((names, text));
     }
     outcome
 }
