@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::listing::{Fields, Listing};
 use crate::config::visible_path;
-use crate::ctl::connection::client::{Client, HttpRequest, encoded};
+use crate::ctl::connection::client::{Client, HttpRequest, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::{output_file, spool};
 use crate::ctl::{output, progress};
@@ -127,10 +127,6 @@ pub(crate) struct ListOptions {
     /// Read from one node, without a majority; the data may be out of date
     #[arg(long)]
     stale: bool,
-}
-
-pub(super) fn key_path(key: &str) -> String {
-    format!("/api/kv/{}", encoded(key))
 }
 
 pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<bool, CtlError> {

@@ -14,8 +14,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use super::keys::key_path;
-use crate::ctl::connection::client::{Client, HttpRequest, encoded};
+use crate::ctl::connection::client::{Client, HttpRequest, encoded, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::wire::api::responses::{KeyCount, KeyPage, KeyValue, Page};

@@ -15,8 +15,8 @@ use clap::Args;
 use nix::sys::signal::Signal;
 use signal_hook::consts::SIGINT;
 
-use super::keys::{key_path, parse_ttl};
-use crate::ctl::connection::client::{Client, HttpRequest, failed_write};
+use super::keys::parse_ttl;
+use crate::ctl::connection::client::{Client, HttpRequest, failed_write, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::wire::api::responses::KeyValue;

@@ -27,6 +27,10 @@ use crate::os::threads;
 pub(crate) use aspen_client::internal::connection::STATUS;
 pub(crate) use aspen_client::internal::request::{HttpRequest, encoded};
 
+pub(crate) fn key_path(key: &str) -> String {
+    format!("/api/kv/{}", encoded(key))
+}
+
 // A node must get the time to report its own timeout.
 const _: () = assert!(ANSWER_TIMEOUT.as_secs() > NODE_TIMEOUT.as_secs());
 
