@@ -17,7 +17,11 @@ fn a_migration_is_recorded_in_a_file_that_others_own_or_may_read() {
         let Some(node) = Node::legacy() else { return };
         node.configure_sqlite();
         node.ok(&format!("F={FILE}; {change} $F"));
-        let access = || node.ok(&format!("ls -l {FILE} | cut -d' ' -f1-4; ls -A -I 'cluster-id-*' /etc/aspen"));
+        let access = || {
+            node.ok(&format!(
+                "ls -l {FILE} | cut -d' ' -f1-4; ls -A -I 'cluster-id-*' /etc/aspen"
+            ))
+        };
         let before = access();
         assert!(!before.starts_with("-rw-r----- 1 aspen aspen"), "{before}");
         node.ok("systemctl restart aspen-node");
