@@ -41,6 +41,12 @@ fn read_update(variables: &[(OsString, OsString)]) -> io::Result<CredentialUpdat
         return Ok(CredentialUpdate::new());
     };
     let bytes = durable::read_regular_following_links(&file, MAX_UPDATE_BYTES)?;
+    // The unit leaves an empty file if `aspenctl` fails at a start.
+    if bytes.is_empty() {
+        return Err(io::Error::other(
+            "aspenctl has failed, and the journal says why",
+        ));
+    }
     // The parser's message could quote a secret.
     serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
 }

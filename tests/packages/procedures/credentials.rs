@@ -201,6 +201,12 @@ fn the_stored_tokens_are_in_force_after_a_reload_and_where_systemd_passes_no_cre
         host.ok(&format!("rm {file}; systemctl reload aspen-node"));
         host.wait_until(&gets(new, 401));
     }
+    // A token that cannot be passed on keeps the node from serving without it.
+    host.ok(&format!(
+        "ln -s /nowhere {file}; if systemctl restart aspen-node; then false; fi"
+    ));
+    assert_eq!(host.property("aspen-node", "ExecMainStatus"), "78");
+    assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(
         host.ok("systemctl stop aspen-node; ls /run/aspen-credentials"),
         ""
