@@ -86,7 +86,10 @@ fn operations(scenario: &Scenario, disk: &Disk) -> Vec<String> {
     node.stop().with(0);
     let mut operations = Vec::new();
     for (operation, _) in text.lines().map(operation) {
-        // The write-ahead log belongs to the running node, not to the migration.
+        // The record of the cluster and the write-ahead log belong to the running node, not to the migration.
+        if operation.contains("cluster-id-") {
+            break;
+        }
         let serves = operation.ends_with("state-machine.db-wal");
         if !operations.contains(&operation) && !serves {
             operations.push(operation);

@@ -65,8 +65,10 @@ fn the_first_boot_of_an_image_neither_enables_nor_disables_the_node() {
     boot_first();
     host.wait_until(HEALTH);
 
-    host.ok("systemctl disable -q --now aspen-node; rm /var/lib/aspen/*
-         rm /usr/lib/systemd/system-preset/50-aspen.preset");
+    host.ok(
+        "systemctl disable -q --now aspen-node; rm /var/lib/aspen/* /etc/aspen/cluster-id-*
+         rm /usr/lib/systemd/system-preset/50-aspen.preset",
+    );
     boot_first();
     assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
     host.wait_until("test -s /var/lib/aspen/state-machine.db");

@@ -275,6 +275,27 @@ impl ScenarioCopy<'_> {
         let text = std::fs::read_to_string(&trace).unwrap_or_default();
         std::fs::remove_file(&trace).unwrap_or_default();
         let mut operations: Vec<_> = text.lines().map(|line| self.operation(line)).collect();
+        // The node adds page checksums and records its cluster once it runs. A kill there leaves a new
+        // term, so the outcome differs. `corruption::page_checksums` has such kills.
+        if let Some(copy) = operations
+            .iter()
+            .position(|it| it.ends_with(".aspen-exchange"))
+        {
+            operations.truncate(copy);
+            let is_sync = |it: &String| it.starts_with("fsync ROOT/data/state-machine.db");
+            while matches!(&operations[..], [.., before, last] if is_sync(before) && is_sync(last))
+            {
+                operations.pop();
+            }
+        }
+        let is_of_record = |operation: &String| operation.contains("/cluster-id-");
+        let last_other = operations
+            .iter()
+            .rposition(|it| !is_of_record(it) && !it.starts_with("fsync "));
+        let tail = last_other.map_or(0, |position| position + 1);
+        if let Some(record) = operations[tail..].iter().position(is_of_record) {
+            operations.truncate(tail + record);
+        }
         // A node that serves repeats the last sync of its start by a timer. Whether it gets to that
         // before its stop differs from run to run, so the repetitions do not count.
         while matches!(&operations[..], [.., before, last] if before == last) {

@@ -90,7 +90,12 @@ impl Cluster {
     }
 
     pub fn all(backends: &[&'static str]) -> Self {
-        Self::new(backends).started()
+        let cluster = Self::new(backends).started();
+        // A node that stops earlier would keep the cluster from forming.
+        for id in cluster.ids() {
+            cluster.cluster_id(id);
+        }
+        cluster
     }
 
     /// Starts all of them.

@@ -302,10 +302,9 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     assert_eq!(node.next_notification().unwrap(), ready);
     until_logged(&log, "log filter \"debug\", log file, secrets");
     until_logged(&log, "a restart is needed for [cluster]");
-    assert_eq!(
-        listing(&dir),
-        ["config.toml", "data", "node.log", "node.log.1"]
-    );
+    let mut names = listing(&dir);
+    names.retain(|name| !name.starts_with("cluster-id-"));
+    assert_eq!(names, ["config.toml", "data", "node.log", "node.log.1"]);
 
     // An invalid configuration changes nothing, and the status shows the error until it is fixed.
     std::fs::write(&file, "[log]\nfilter = 7\n").unwrap();

@@ -180,7 +180,6 @@ fn write_until_purged(dir: &Path, backend: &str, index: u64) -> u64 {
     for n in 0..20 {
         put(address, &format!("large-{n}"), &large);
     }
-    common::corruption::back_up_elsewhere(address);
     let purged = |status: &Value| status["last_purged"].as_u64();
     let status = until(
         || get(address, "/status"),
