@@ -85,6 +85,7 @@ pub(crate) fn replaced_message(by: u64, successor: &str) -> String {
     format!(
         "a restore or new-cluster on node {by} has replaced this cluster with {successor}. The data \
          here is unchanged. To join the new cluster, {join}. If that was a mistake, stop all nodes, \
-         and run `aspenctl new-cluster` on a node with the data that you want to keep"
+         run `aspenctl new-cluster` on a node with the data that you want to keep, and do not start \
+         node {by} on its present data again"
     )
 }

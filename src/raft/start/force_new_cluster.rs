@@ -115,7 +115,7 @@ pub struct NewCluster {
 pub struct Owner {
     /// The node's id and its cluster's id; `None` if they are not recorded yet.
     pub node: Option<(u64, String)>,
-    /// Whether the log holds only what [`found_cluster`] wrote, even if that was interrupted, and
+    /// Whether the log holds only what `found_cluster` wrote, even if that was interrupted, and
     /// no node has run on it since.
     pub only_founded: bool,
     /// The last entry of a snapshot that the node began to install, if the log ends before that
