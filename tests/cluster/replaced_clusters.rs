@@ -53,7 +53,7 @@ fn assert_replaced(cluster: &Cluster, id: u64, successor: &str) {
     });
     let reason = cluster.status(id)["barred"].to_string();
     assert!(
-        reason.contains(successor) && reason.ends_with("keep\""),
+        reason.contains(successor) && reason.ends_with("again\""),
         "{reason}"
     );
     let write = json!({"value": "v"});
