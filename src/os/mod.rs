@@ -3,6 +3,7 @@
 
 pub mod blocking_pool;
 pub(crate) mod buffer;
+pub(crate) mod client_socket;
 pub mod exit;
 pub(crate) mod own_unit;
 pub mod panics;

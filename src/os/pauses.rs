@@ -18,15 +18,19 @@ static READINGS: Mutex<Option<Readings>> = Mutex::new(None);
 /// How long a pause is at least.
 #[derive(Clone, Copy)]
 pub(crate) enum Pause {
-    /// An impatient client may have given up. An overloaded machine can cause this, too.
+    /// The most impatient client may have given up. This is less than [`TICK`], so a process that is
+    /// merely idle has such pauses too.
+    Brief,
+    /// A usual client or another member may have given up. An overloaded machine can cause this, too.
     Short,
     /// The client libraries have turned to another node.
     Long,
 }
 
 impl Pause {
-    fn length(self) -> Duration {
+    pub(crate) fn length(self) -> Duration {
         match self {
+            Self::Brief => Duration::from_millis(50),
             Self::Short => Duration::from_millis(700),
             Self::Long => Duration::from_secs(3),
         }
@@ -37,12 +41,12 @@ impl Pause {
 struct Readings {
     last: Duration,
     /// When the last [`Pause`] of each length ended.
-    resumed: [Option<Duration>; 2],
+    resumed: [Option<Duration>; 3],
 }
 
 impl Readings {
     fn advance(&mut self, now: Duration) {
-        for pause in [Pause::Short, Pause::Long] {
+        for pause in [Pause::Brief, Pause::Short, Pause::Long] {
             if now.saturating_sub(self.last) >= pause.length() {
                 self.resumed[pause as usize] = Some(now);
             }
@@ -132,7 +136,8 @@ mod tests {
                 end.advance(Duration::from_millis(*time));
             }
             let start = Duration::from_millis(start);
-            let (interval, margin) = (Interval { start, end }, Duration::from_millis(100));
+            let interval = Interval { start, end };
+            let margin = Duration::from_millis(100);
             let found = [Pause::Short, Pause::Long].map(|pause| interval.has(pause, margin));
             assert_eq!(found, pauses, "{times:?}");
         }

@@ -63,7 +63,8 @@ fn a_node_that_was_stopped_refuses_the_writes_that_were_waiting() {
     // After a long pause, it does not matter whether the client has left.
     let stay: fn(TcpStream) -> TcpStream = |stream| stream;
     for (milliseconds, client) in [(3200, stay), (900, leave)] {
-        let (used, half_sent) = (used_connection(node), used_connection(node));
+        let used = used_connection(node);
+        let half_sent = used_connection(node);
         let head = "PUT /api/raw/key HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\
                     Expect: 100-continue\r\nConnection: close\r\n\r\n";
         (&half_sent).write_all(head.as_bytes()).unwrap();
@@ -87,6 +88,23 @@ fn a_node_that_was_stopped_refuses_the_writes_that_were_waiting() {
         assert_eq!(value(node, "key").unwrap(), "current");
     }
     put(node, "key", "new");
+}
+
+#[test(slow)]
+fn a_write_is_dropped_if_its_client_gives_up_during_a_brief_hang() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let node = cluster.address(1);
+    put(node, "key", "current");
+    let used = used_connection(node);
+
+    cluster.pause(1);
+    sleep(Duration::from_millis(100));
+    let waiting = send(used, "PUT /api/raw/key", "old");
+    sleep(Duration::from_millis(100));
+    let abandoned = leave(waiting);
+    cluster.resume(1);
+    assert_eq!(response_of(abandoned).status, 503);
+    assert_eq!(value(node, "key").unwrap(), "current");
 }
 
 #[test(slow)]
@@ -114,7 +132,8 @@ fn a_write_that_was_forwarded_to_a_stopped_leader_does_not_go_on_to_the_next_one
 /// The first result that says whether the write was applied.
 fn put_once(node: SocketAddr, name: &str, after: &str, key: &str) -> Response {
     let headers = format!("Idempotency-Key: {name}\r\n{after}");
-    let (target, body) = (format!("/api/kv/{key}"), json!({ "value": name }));
+    let target = format!("/api/kv/{key}");
+    let body = json!({ "value": name });
     let mut client = Client::new(node);
     until(
         || {

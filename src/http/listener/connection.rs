@@ -33,7 +33,6 @@ pub(super) mod turns;
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::os::fd::RawFd;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -63,6 +62,7 @@ use crate::http::messages::requester::Arrival;
 use crate::http::middleware::request_guard::RequestGuard;
 use crate::http::routes::legacy::error::refusal_for;
 use crate::net::lingering_close::{Drain, LINGER_TIME};
+use crate::os::client_socket::ClientSocket;
 use crate::telemetry::Chain;
 
 /// Maximum bytes of a request's line and headers together, as in most servers.
@@ -111,7 +111,7 @@ impl Default for Timeouts {
 /// `stop` resolves, only the request under way is still answered. `socket` is that of `stream`.
 pub(super) async fn drive<S>(
     stream: S,
-    socket: Option<RawFd>,
+    socket: Option<ClientSocket>,
     router: Router,
     guard: Arc<RequestGuard>,
     timeouts: Timeouts,
@@ -208,7 +208,7 @@ fn count_refusal(error: &hyper::Error) {
 /// Admits and routes a request, and tracks the bodies of the request and the response.
 fn respond(
     mut request: Request<Incoming>,
-    socket: Option<RawFd>,
+    socket: Option<ClientSocket>,
     mut router: Router,
     guard: Arc<RequestGuard>,
     activity: SharedActivity,

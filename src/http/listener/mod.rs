@@ -40,6 +40,7 @@ use super::access::reload_tls_and_tokens::ListenerAccess;
 use super::messages::error::Code;
 use super::messages::limits;
 use super::middleware::request_guard::RequestGuard;
+use crate::os::client_socket::ClientSocket;
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{counters, events};
 
@@ -127,14 +128,16 @@ struct ConnectionHandler {
 impl ConnectionHandler {
     async fn serve(self, stream: TcpStream, stopping: &mut watch::Receiver<bool>) {
         let guard = Arc::new(self.guard.for_connection(&stream));
-        let (router, timeouts) = (self.router, self.timeouts);
+        let router = self.router;
+        let timeouts = self.timeouts;
         set_socket_options(&stream, timeouts);
-        let socket = Some(stream.as_raw_fd());
+        let descriptor = stream.as_raw_fd();
         let mut stop = pin!(async {
             // An error means that the server has dropped the sender. That is a reason to stop, too.
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         let Some(tls) = self.access.tls() else {
+            let socket = Some(ClientSocket::Plain(descriptor));
             return drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
         };
         let handshake = tls.acceptor().accept(stream);
@@ -158,6 +161,7 @@ impl ConnectionHandler {
                 }
             },
         };
+        let socket = Some(ClientSocket::Tls(descriptor));
         drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
     }
 }

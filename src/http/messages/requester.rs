@@ -1,11 +1,10 @@
 //! The [`Requester`] of the request that the current task serves. The listener knows it, and each
 //! write needs it, whichever route makes that write.
 
-use std::os::fd::RawFd;
-
 use axum::http::{HeaderMap, HeaderName};
 
 use super::error::{ApiError, Code};
+use crate::os::client_socket::ClientSocket;
 use crate::raft::Requester;
 
 /// An index that the client had seen before it first sent a write.
@@ -20,7 +19,7 @@ tokio::task_local! {
 pub(crate) struct Arrival(Option<Requester>);
 
 impl Arrival {
-    pub(crate) fn on(socket: Option<RawFd>, headers: &HeaderMap) -> Self {
+    pub(crate) fn on(socket: Option<ClientSocket>, headers: &HeaderMap) -> Self {
         let mut requester = Requester::on(socket);
         for field in headers.get_all(IDEMPOTENCY_AFTER) {
             match field.to_str().ok().and_then(index) {
