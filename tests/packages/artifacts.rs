@@ -117,7 +117,6 @@ pub(crate) fn next(kind: Kind) -> Option<PathBuf> {
         command.args(["-euc", script]).current_dir(&dir);
         command.env("PACKAGE", package).env("VERSION", NEXT_VERSION);
         command.env("SPEC", root().join("packaging/rpm/aspen.spec"));
-        command.env("PREINST", root().join("packaging/debian/aspen.preinst"));
         let made = command.output().unwrap();
         assert!(made.status.success(), "{}", text(&made.stderr));
     }
@@ -134,11 +133,12 @@ const NEXT_DEB: &str = r#"
     mv next.deb next"#;
 const NEXT_RPM: &str = r#"
     mkdir -p tree/usr/lib/debug/.build-id
-    cd tree; rpm2cpio "$PACKAGE" | cpio --quiet -id; cd ..
+    cd tree; rpm2cpio "$PACKAGE" | cpio --quiet -id
+    cp -a usr/libexec/aspen/usr .; rm -r usr/libexec/aspen/usr; cd ..
     find tree/usr/share/aspen -maxdepth 1 -type f | while read -r template; do
       echo '# Of the next release.' >>"$template"
     done
-    rpmbuild --quiet -bb --define "aspen_preinst $PREINST" --define "aspen_version $VERSION" --define "staged $PWD/tree" \
+    rpmbuild --quiet -bb --define "aspen_version $VERSION" --define "staged $PWD/tree" \
       --define 'aspen_maintainer T <t@localhost>' --define 'aspen_date Thu Jan 01 2026' \
       --define 'aspen_license Apache-2.0' \
       --define 'aspen_payload w1.gzdio' --define "_topdir $PWD/work" --define "_rpmdir $PWD" "$SPEC"

@@ -30,10 +30,9 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 55] = [
+const COMMON: [&str; 57] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
-    "/usr/bin/aspen-rolling-restart",
     "/usr/bin/aspenctl",
     "/usr/lib/systemd/catalog/aspen.catalog",
     "/usr/lib/systemd/system/aspen-backup.service",
@@ -50,10 +49,14 @@ const COMMON: [&str; 55] = [
     "/usr/libexec/aspen/check-host",
     "/usr/libexec/aspen/is-legacy",
     "/usr/libexec/aspen/restart-nodes",
+    "/usr/libexec/aspen/set-up",
+    "/usr/libexec/aspen/stop-nodes",
     "/usr/share/aspen/aspen-node.default",
     "/usr/share/aspen/config.toml",
     "/usr/share/aspen/grafana/aspen.json",
+    "/usr/share/aspen/legacy-package.sh",
     "/usr/share/aspen/logrotate",
+    "/usr/share/aspen/needrestart.conf",
     "/usr/share/aspen/prometheus/aspen.rules.yml",
     "/usr/share/bash-completion/completions/aspen-migrate",
     "/usr/share/bash-completion/completions/aspen-node",
@@ -85,7 +88,6 @@ const COMMON: [&str; 55] = [
     "/usr/share/man/man1/aspen-migrate.1.gz",
     "/usr/share/man/man1/aspenctl.1.gz",
     "/usr/share/man/man8/aspen-node.8.gz",
-    "/usr/share/man/man8/aspen-rolling-restart.8.gz",
 ];
 
 #[track_caller]
@@ -129,6 +131,12 @@ fn the_rpm_contains_the_expected_files_and_no_configuration_file() {
     assert_holds(
         Kind::Rpm,
         &[
+            "/usr/libexec/aspen/usr/bin/aspen-migrate",
+            "/usr/libexec/aspen/usr/bin/aspen-node",
+            "/usr/libexec/aspen/usr/lib/systemd/system/aspen-node.service",
+            "/usr/libexec/aspen/usr/lib/systemd/system/aspen-node@.service",
+            "/usr/libexec/aspen/usr/lib/sysusers.d/aspen.conf",
+            "/usr/libexec/aspen/usr/lib/tmpfiles.d/aspen.conf",
             "/usr/share/doc/aspen/CHANGELOG.md",
             "/usr/share/licenses/aspen/LICENSE",
             "/usr/share/licenses/aspen/NOTICES",

@@ -277,3 +277,36 @@ fn the_log_is_rotated_under_a_running_node_and_starts_none_that_is_stopped() {
     let modes = host.ok("stat -c '%a %U' /var/log/aspen/node.log* | sort -u");
     assert_eq!(modes, "640 aspen");
 }
+
+#[test]
+fn the_package_respects_the_operators_rotation_backups_policy_and_other_roots() {
+    let Some(host) = Host::running() else { return };
+    let rotate = "logrotate --force /etc/logrotate.conf 2>&1";
+    let rule = "/var/log/aspen/*.log {\n    missingok\n}\n";
+    // logrotate reads this file after ours, and the next one before it.
+    host.write("/etc/logrotate.d/kv", rule);
+    assert_eq!(host.ok(rotate), "");
+    host.ok("mv /etc/logrotate.d/kv /etc/logrotate.d/app");
+    host.dpkg("-i /root/next");
+    assert_eq!(host.ok(rotate), "");
+
+    let mode = host.ok(
+        "chgrp backup /var/backups/aspen; chmod 750 /var/backups/aspen
+         systemd-tmpfiles --create aspen.conf; stat -c '%a %G' /var/backups/aspen",
+    );
+    assert_eq!(mode, "750 backup");
+
+    let before = (host.snapshot("/etc"), host.starts("aspen-node"));
+    host.ok(
+        "mkdir -p /image/etc /image/var/lib/dpkg; cp -r /etc/dpkg /image/etc
+         dpkg='dpkg --root=/image --force-script-chrootless --force-depends'
+         $dpkg -i /root/this; test -s /image/etc/aspen/config.toml; $dpkg -P aspen",
+    );
+    assert_eq!((host.snapshot("/etc"), host.starts("aspen-node")), before);
+
+    host.ok(
+        "printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d",
+    );
+    host.dpkg("-r aspen");
+    host.ok(HEALTH);
+}

@@ -116,7 +116,7 @@ fn the_configuration_of_a_legacy_package_survives_an_interrupted_upgrade() {
     assert_eq!(host.ok("cat /etc/aspen/config.toml"), before);
     assert_eq!(
         host.ok("stat -c '%a %U' /etc/aspen/config.toml"),
-        "640 aspen"
+        "644 aspen"
     );
 }
 
