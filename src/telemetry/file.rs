@@ -89,6 +89,15 @@ impl TextLogFile {
         Ok(())
     }
 
+    /// Whether the path leads to another file than the one that is open.
+    fn is_replaced(&self) -> bool {
+        let open = self.state.lock().file.as_ref().and_then(inode);
+        let Ok(named) = durable::metadata(&self.path) else {
+            return false;
+        };
+        named.is_file() && open.is_some_and(|open| open != (named.dev(), named.ino()))
+    }
+
     /// Appends one line. Of consecutive failures, only the first returns an error.
     fn append(&self, line: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
@@ -118,6 +127,10 @@ impl TextLogFile {
 
     /// Appends one line, or logs a warning if that fails.
     pub(super) fn write(&self, line: &[u8]) {
+        // The operator's own rule for logrotate may send no signal.
+        if self.is_replaced() {
+            let _ = self.reopen();
+        }
         if let Err(error) = self.append(line) {
             // This warning is also written to this file, and is lost too. That causes no further
             // warning, because only the first failure returns an error.
@@ -199,6 +212,17 @@ mod tests {
         log.write(b"three\n");
         assert_eq!(fs::read_to_string(&rotated).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(log.path()).unwrap(), "three\n");
+    }
+
+    #[test]
+    fn a_new_file_in_the_place_of_the_log_is_used_without_a_signal() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = log_in(&dir);
+        log.reopen().unwrap();
+        fs::rename(log.path(), dir.path().join("node.log.1")).unwrap();
+        fs::write(log.path(), "").unwrap();
+        log.write(b"line\n");
+        assert_eq!(fs::read_to_string(log.path()).unwrap(), "line\n");
     }
 
     #[test]
