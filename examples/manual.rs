@@ -14,7 +14,7 @@ use std::path::Path;
 
 use aspen::config::DEFAULT_FILE;
 use aspen::config::keys_and_defaults::KEYS;
-use aspen::config::settings::Backend;
+use aspen::config::values::Backend;
 use aspen::fs::names;
 use clap::builder::PossibleValuesParser;
 use clap::{Command, CommandFactory as _, ValueHint};

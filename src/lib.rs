@@ -52,7 +52,7 @@
 
 #[doc(inline)]
 pub use self::{
-    config::settings::{Backend, BackupKind, Verify},
+    config::values::{Backend, BackupKind, Verify},
     fs::lock::{LockError, LockedDir},
     fs::names::DataDir,
     migration::history::Record,

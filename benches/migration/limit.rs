@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-use aspen::format::redb_header::Header;
-use aspen::format::redb_tree::{self, Scope};
+use aspen::format::redb::header::Header;
+use aspen::format::redb::tree::{self, Scope};
 use aspen::fs::{durable, names};
 
 use crate::common::{Result, read_through};
@@ -26,7 +26,7 @@ pub(crate) fn prepare(source: &Path, dir: &Path) -> Result<()> {
         file.read_exact_at(page, at)
     };
     let commit = header.commit()?;
-    redb_tree::walk(&commit, header.layout(), Scope::Everything, &mut read)?;
+    tree::walk(&commit, header.layout(), Scope::Everything, &mut read)?;
     pages.sort_unstable();
     pages.dedup_by(|next, range| {
         let follows = range.0 + range.1 as u64 == next.0 && range.1 < PIECE_BYTES;

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::format::redb_tables;
+use aspen::format::redb::tables;
 use aspen::fs::names;
 
 use crate::KEY_BYTES;
@@ -90,7 +90,7 @@ pub(crate) fn closed(legacy: &Path) -> Result<PathBuf> {
         work::back_up(legacy, path)?;
         let database = redb2::Database::open(path)?;
         let write = database.begin_write()?;
-        let snapshots = redb2::TableDefinition::<&str, &[u8]>::new(redb_tables::SNAPSHOTS);
+        let snapshots = redb2::TableDefinition::<&str, &[u8]>::new(tables::SNAPSHOTS);
         write.delete_table(snapshots)?;
         Ok(write.commit()?)
     })

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use aspen::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
+use aspen::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
 use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
-use aspen::migration::convert::{Conversion, convert, survey};
+use aspen::migration::convert::{Conversion, IfExists, convert, survey};
 use aspen::migration::history::{Record, RunInfo};
 use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationOptions, prepare_keeping};
@@ -319,7 +319,7 @@ fn copy(
     let converted = convert(&request, &clock.control())?;
     let done = Instant::now();
     note_steps(&converted.record, parts);
-    converted.publish(target, false, &clock.control())?;
+    converted.publish_to(target, IfExists::Fail, &clock.control())?;
     let creating = clock.creating().ok_or("no copy was begun")?;
     Ok((done - creating).as_secs_f64())
 }

@@ -19,38 +19,6 @@ pub struct FilterError {
 /// target in the filter.
 const CONSENSUS_TARGET: &str = "openraft";
 
-/// Targets of release 0.1.0, and the targets that their messages have in its place; both without
-/// `aspen::`. A target comes before those below it, so that the more specific one counts.
-const FORMER_TARGETS: &[(&str, &str)] = &[
-    ("notify", "systemd_notify"),
-    ("raft::compact", "raft::log_compaction"),
-    ("raft::join", "raft::start_consensus"),
-    ("raft::keeper", "raft::membership_watcher"),
-    ("raft::machine", "storage::enospc_retry"),
-    ("raft::peer", "raft::client"),
-    ("raft::peer", "raft::network"),
-    ("raft::peer", "raft::server"),
-    ("raft::peer::append", "raft::network::refusal_log"),
-    ("raft::peer::door", "raft::server::handshake_queue"),
-    ("raft::peer::gather", "raft::client::write_batcher"),
-    ("raft::peer::leader", "raft::client::forward_command"),
-    ("raft::peer::leader", "raft::client::read_index"),
-    (
-        "raft::peer::leader::command",
-        "raft::client::forward_command",
-    ),
-    ("raft::peer::link", "raft::network::peer_connections"),
-    ("raft::peer::local", "raft::network::own_identity"),
-    ("raft::peer::server", "raft::server"),
-    ("raft::peer::service", "raft::network::refusal_log"),
-    ("raft::peer::snapshot", "raft::network::snapshot"),
-    ("storage::log", "storage::enospc_retry"),
-    ("storage::log::patience", "storage::enospc_retry"),
-    ("storage::log::writer", "storage::log::group_commit"),
-    ("supervisor", "service"),
-    ("supervisor::reload", "service::reload"),
-];
-
 /// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. A level without a target is the default
 /// level. It applies to all targets, but `openraft` logs only errors unless the filter names it. If
 /// the filter has no default level, `info` is used: a `RUST_LOG` that names only the targets of
@@ -85,17 +53,10 @@ pub fn parse(filter: &str) -> Result<Targets, FilterError> {
             }
         }
     }
-    let by_former_name = FORMER_TARGETS.iter().filter_map(|(former, current)| {
-        let mut named = target_levels.iter();
-        let (_, level) =
-            named.rfind(|(target, _)| target.strip_prefix("aspen::") == Some(former))?;
-        Some((format!("aspen::{current}"), *level))
-    });
     // A later level for a target replaces an earlier one, so the filter's own levels come last.
     Ok(Targets::new()
         .with_default(default_level)
         .with_target(CONSENSUS_TARGET, default_level.min(LevelFilter::ERROR))
-        .with_targets(by_former_name)
         .with_targets(target_levels))
 }
 
@@ -163,21 +124,6 @@ mod tests {
                 assert_eq!(enabled, logs_errors, "{target} with {text}");
             }
         }
-    }
-
-    #[test]
-    fn among_former_and_current_targets_the_more_specific_and_then_the_current_one_counts() {
-        let snapshot = "aspen::raft::network::snapshot";
-        for text in [
-            "aspen::raft::peer=debug,aspen::raft=off",
-            "aspen::raft::peer::snapshot=debug,aspen::raft::peer=off",
-            "aspen::raft::network::snapshot=debug,aspen::raft::peer::snapshot=off",
-        ] {
-            let filter = parse(text).unwrap();
-            assert!(filter.would_enable(snapshot, &Level::DEBUG), "{text}");
-        }
-        let filter = parse("aspen::raft::peer::server=off,aspen::raft::peer=debug").unwrap();
-        assert!(!filter.would_enable("aspen::raft::server", &Level::ERROR));
     }
 
     #[test]

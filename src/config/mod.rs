@@ -10,7 +10,6 @@
 //! - `cross_key_checks` and `clients` find conflicts between values.
 //! - `loader` runs these steps.
 //! - `sections` and `values` have the types that the rest of the program sees.
-//! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
 //! - [`rewrite`] records a migration in the file, and sets keys there.
 //! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
 //! - `cluster_record` says which cluster a node belongs to, and `backup_origins` which node each
@@ -37,25 +36,18 @@ pub(crate) mod legacy;
 mod legacy_rules;
 mod loader;
 pub mod log_filter;
-mod released;
 mod report;
 pub mod rewrite;
-pub(crate) mod sections;
-pub mod settings;
+pub mod sections;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod translate;
-mod values;
+pub mod values;
 
-pub use self::released::{Loaded, Settings, load, load_as_service, of_local_node};
 pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
 pub use self::sources::fragments::{ConfigProblem, Origin};
-
-pub use crate::input::address::is_address;
-pub use crate::input::invisible::Invisible;
-pub use crate::input::path::visible_path;
 
 pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Diagnostic;
@@ -145,9 +137,9 @@ impl ConfigError {
 
 /// Settings, and where each of them came from.
 #[derive(Debug)]
-pub(crate) struct LoadedConfig {
+pub struct LoadedConfig {
     /// The validated settings.
-    pub(crate) settings: Sections,
+    pub settings: Sections,
     /// The file that was read. `None` if no file was named and the default file does not exist.
     pub(crate) file: Option<PathBuf>,
     /// The configuration file if a secret is written in it, and the files that `KEY_file` names.
@@ -168,7 +160,8 @@ pub(crate) struct LoadedConfig {
 }
 
 impl LoadedConfig {
-    /// The configuration of the node on this machine, for a client: see [`of_local_node`].
+    /// The configuration of the node on this machine, for a client. Conflicts between values are not
+    /// checked: secrets that only the service manager can read would seem to be missing.
     pub(crate) fn of_local_node(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         default_file: &Path,
@@ -230,6 +223,18 @@ impl LoadedConfig {
             || !cluster.initial_members.is_empty()
             || self.is_given("cluster.peer_listen")
     }
+}
+
+/// Loads a node's configuration from these sources alone, for tests and fuzz targets.
+///
+/// # Errors
+/// When a file cannot be read, or the configuration is invalid. The error then lists all problems.
+pub fn load(
+    overrides: &Overrides,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+    default_file: &Path,
+) -> Result<LoadedConfig, ConfigError> {
+    load_with(overrides, environment, default_file, &[], ReadBy::Node)
 }
 
 /// Loads what the node on this machine would, without a command line.
@@ -353,8 +358,11 @@ impl LoadedConfig {
         overridden.collect()
     }
 
-    /// Where the value of a key such as `cluster.storage_backend` comes from: see [`Loaded::origin`].
-    pub(crate) fn origin(&self, key: &str) -> String {
+    /// Where the value of a key such as `cluster.storage_backend` comes from:
+    /// `file /etc/aspen/config.toml line 3`, `environment ASPEN_STORAGE_BACKEND`,
+    /// `command line --node-id` or `default`.
+    #[must_use]
+    pub fn origin(&self, key: &str) -> String {
         origin_of(&self.figment, key)
     }
 }

@@ -35,7 +35,8 @@ pub(super) fn shown(key: &Key, value: &Value) -> String {
 impl LoadedConfig {
     /// Lists every effective value and its origin, in aligned columns. The text is TOML: saved to a
     /// file, it gives this configuration, except that each secret is replaced by a placeholder.
-    pub(crate) fn report(&self) -> String {
+    #[must_use]
+    pub fn report(&self) -> String {
         let rows = self.rows();
         let width = |column: fn(&(String, String, String)) -> &String| {
             rows.iter()

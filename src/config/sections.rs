@@ -1,5 +1,4 @@
-//! The validated settings that the node runs on, with a struct for each section of the file. They
-//! are private, so a new key can have a field here.
+//! The validated settings that the node runs on, with a struct for each section of the file.
 //!
 //! A value of these types has passed the checks of each key in [`super::keys_and_defaults`]. It has
 //! also passed the checks between keys, unless it was loaded for a client.
@@ -17,19 +16,19 @@ use super::values::{
 
 /// All settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct Sections {
+pub struct Sections {
     /// The node's id and data directory.
-    pub(crate) node: NodeSection,
+    pub node: NodeSection,
     /// The HTTP API.
-    pub(crate) http: HttpSection,
+    pub http: HttpSection,
     /// Storage and membership.
-    pub(crate) cluster: ClusterSection,
+    pub cluster: ClusterSection,
     /// Consensus.
-    pub(crate) raft: RaftSection,
+    pub raft: RaftSection,
     /// What a migration at start-up does.
-    pub(crate) migration: MigrationSection,
+    pub migration: MigrationSection,
     /// The text log.
-    pub(crate) log: LogSection,
+    pub log: LogSection,
 }
 
 impl Sections {
@@ -61,16 +60,16 @@ impl Sections {
 
 /// `[node]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct NodeSection {
+pub struct NodeSection {
     /// The Raft id, at least `MIN_NODE_ID`.
     pub(crate) id: u64,
     /// The data directory; it need not exist yet.
-    pub(crate) data_dir: PathBuf,
+    pub data_dir: PathBuf,
 }
 
 /// `[http]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct HttpSection {
+pub struct HttpSection {
     /// Where the API listens; port 0 lets the kernel choose.
     pub(crate) listen: SocketAddr,
     /// Whether the API may listen without TLS or without a token on an address that other machines
@@ -82,9 +81,9 @@ pub(crate) struct HttpSection {
     /// The maximum number of open connections, from 1 to `MAX_CONNECTIONS`.
     pub(crate) max_connections: u64,
     /// The certificate's file. It is set if and only if `tls_key` is set.
-    pub(crate) tls_certificate: Option<PathBuf>,
+    pub tls_certificate: Option<PathBuf>,
     /// The private key's file.
-    pub(crate) tls_key: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
     /// The token that requests need.
     pub(crate) token: Option<Secret>,
     /// The token that requests to `/admin` need.
@@ -133,9 +132,9 @@ pub(crate) struct ClientSection {
 
 /// `[raft]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct RaftSection {
+pub struct RaftSection {
     /// Bytes of applied entries that are kept in the Raft log.
-    pub(crate) log_keep: u64,
+    pub log_keep: u64,
     /// How long a leader may be silent before another is elected.
     #[serde(rename = "election_timeout_ms", deserialize_with = "milliseconds")]
     pub(crate) election_timeout: Duration,
@@ -144,8 +143,9 @@ pub(crate) struct RaftSection {
     pub(crate) heartbeat: Duration,
     /// How often members compare their data; zero for never.
     #[serde(rename = "compare_seconds", deserialize_with = "seconds")]
-    pub(crate) compare: Duration,
-    scrub_seconds: Option<u64>,
+    pub compare: Duration,
+    /// How often the node scrubs its data, if not as often as the members compare.
+    pub scrub_seconds: Option<u64>,
 }
 
 impl RaftSection {
@@ -157,9 +157,9 @@ impl RaftSection {
 
 /// `[cluster]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct ClusterSection {
+pub struct ClusterSection {
     /// Where the state machine lives.
-    pub(crate) storage_backend: Backend,
+    pub storage_backend: Backend,
     /// Settings of the SQLite backend.
     pub(crate) sqlite: SqliteSection,
     /// Where other nodes connect.
@@ -172,16 +172,16 @@ pub(crate) struct ClusterSection {
     pub(crate) second_secret: Option<Secret>,
     /// This node's certificate for other nodes. It is set if and only if `tls_key` and `tls_ca` are
     /// set.
-    pub(crate) tls_certificate: Option<PathBuf>,
+    pub tls_certificate: Option<PathBuf>,
     /// The file of the private key of `tls_certificate`.
-    pub(crate) tls_key: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
     /// The authorities that have signed the certificates of all nodes.
-    pub(crate) tls_ca: Option<PathBuf>,
+    pub tls_ca: Option<PathBuf>,
     /// The certificate revocation lists.
-    pub(crate) tls_crl: Option<PathBuf>,
+    pub tls_crl: Option<PathBuf>,
     /// The members by id; empty means this node alone.
     #[serde(default, deserialize_with = "members_by_id")]
-    pub(crate) initial_members: BTreeMap<u64, MemberSection>,
+    pub initial_members: BTreeMap<u64, MemberSection>,
 }
 
 impl ClusterSection {
@@ -246,7 +246,7 @@ pub(crate) struct SqliteSection {
 
 /// One line of `[cluster.initial_members]`. Each address is a host (name or IP address) and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct MemberSection {
+pub struct MemberSection {
     /// Where other nodes reach the member.
     #[serde(default)]
     pub(crate) peer: String,
@@ -257,11 +257,11 @@ pub(crate) struct MemberSection {
 
 /// `[migration]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct MigrationSection {
+pub struct MigrationSection {
     /// How the source is kept.
     pub(crate) backup: BackupKind,
     /// How many backups are kept, at least `MIN_KEEP_BACKUPS`.
-    pub(crate) keep_backups: u32,
+    pub keep_backups: u32,
     /// How much of a migration's result is compared with its source.
     pub(crate) verify: Verify,
     /// Whether the node serves during a migration.
@@ -283,13 +283,13 @@ impl MigrationSection {
 
 /// `[log]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct LogSection {
+pub struct LogSection {
     /// What is logged, as [`log_filter::parse`](super::log_filter::parse) reads it.
     pub(crate) filter: String,
     /// The format of the text log.
     pub(crate) format: LogFormat,
     /// A file to which the text log is also written.
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
 }
 
 pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {

@@ -12,7 +12,6 @@ mod client_tables;
 mod legacy_settings;
 mod problems;
 mod protection;
-mod released;
 mod report;
 
 /// Runs `work` as a user without privileges, in a thread of its own; `None`
@@ -417,8 +416,8 @@ fn finding_the_api_address_does_not_need_the_nodes_secrets() {
         "#,
     );
     given.load().unwrap_err();
-    let settings = of_local_node(Vec::new(), &given.path()).unwrap();
-    assert_eq!(settings.http.listen.port(), 8081);
+    let loaded = LoadedConfig::of_local_node([], &given.path()).unwrap();
+    assert_eq!(loaded.settings.http.listen.port(), 8081);
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! What settings are made of: limits, choices and secrets. [`settings`](super::settings) offers the
-//! public ones.
+//! What settings are made of: limits, choices and secrets.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -53,7 +53,7 @@ pub(super) enum CtlError {
     #[error(transparent)]
     Trust(Arc<dyn std::error::Error + Send + Sync>),
     /// A node, or a proxy in front of it, answered with an error status.
-    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code, *kind))]
+    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code))]
     Refused {
         /// The node.
         endpoint: String,
@@ -187,12 +187,11 @@ impl From<Refusal> for CtlError {
 
 /// Advice to append to a node's error. It names options and commands of `aspenctl`, which the
 /// node's own message cannot do.
-fn hint(status: u16, code: &str, kind: RefusalKind) -> &'static str {
+fn hint(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (401, _) => {
             "; name the file that holds the token with --token-file, or correct the token in that file"
         }
-        _ if kind == RefusalKind::UnknownField => "; the node is older than aspenctl: upgrade it",
         (_, "no_leader") => "; if this lasts, `aspenctl status` says what to do",
         _ => "",
     }

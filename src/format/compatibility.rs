@@ -10,8 +10,8 @@
 //! decreases. A release that does not know the level refuses the data.
 
 /// The lowest and the highest version of the peer protocol ([`peer`](super::wire::peer)) that this
-/// release speaks. 0.1.0 spoke 1, without TLS, and no other.
-const PROTOCOLS: [u32; 2] = [2, 5];
+/// release speaks. The lowest is the highest of the previous release.
+const PROTOCOLS: [u32; 2] = [4, 5];
 
 /// The highest feature level that this release reads. A cluster begins at level 0. Level 1 has
 /// transactions and expiry.

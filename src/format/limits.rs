@@ -95,19 +95,6 @@ fn check_key_length(key: &str) -> Result<(), InvalidWrite> {
     Ok(())
 }
 
-/// Whether a valid request sets the empty key, or a key with U+0000.
-pub(crate) fn sets_unusual_key(request: &Request) -> bool {
-    let pairs = match request {
-        Change::SetMulti { pairs } => pairs,
-        Change::Idempotent(idempotent) => match &idempotent.change {
-            Change::SetMulti { pairs } => pairs,
-            _ => return false,
-        },
-        _ => return false,
-    };
-    pairs.iter().any(|(key, _)| check_key(key).is_err())
-}
-
 /// Checks a value that is to be written.
 ///
 /// # Errors

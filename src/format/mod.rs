@@ -18,17 +18,11 @@ pub mod limits;
 pub(crate) mod log_records;
 mod magic_bytes;
 pub mod raft_metadata;
-pub(crate) mod redb;
+pub mod redb;
 pub mod sqlite;
-pub(crate) mod wire;
+pub mod wire;
 
 pub use self::magic_bytes::Kind;
-pub use self::redb::header as redb_header;
-pub use self::redb::leaves as redb_leaves;
-pub use self::redb::tables as redb_tables;
-pub use self::redb::tree as redb_tree;
-pub use self::wire::peer;
-pub use self::wire::write_result;
 
 /// Formats a UTC time as `YYYY-MM-DDTHH:MM:SS.ffffffZ`, without the zeros at the end of the
 /// fraction.

@@ -241,17 +241,6 @@ fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
     }
 }
 
-/// Removes `path`, which must still be the name of the file `examined`. Not
-/// durable before [`fsync_parent`].
-///
-/// # Errors
-/// When something else has the name, which then stays, or it cannot be removed.
-pub fn remove_examined(path: &Path, examined: &File) -> Result<()> {
-    crash_point("remove", path);
-    let removed = require_name_of(path, examined).and_then(|()| DirectoryEntry::of(path)?.unlink());
-    context(removed, "remove", path)
-}
-
 /// Renames `from`, which must still be the name of the file `examined`, to an unused name. Durable
 /// after [`fsync_parent`].
 ///

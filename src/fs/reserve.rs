@@ -9,7 +9,7 @@ use nix::sys::statvfs::statvfs;
 use super::RESERVE_BYTES;
 
 /// On a small file system, two units are its size divided by this: 5 %, as in ext4.
-pub(crate) const DIVISOR: u64 = 20;
+const DIVISOR: u64 = 20;
 /// The smallest `unit`. The reserve then has room for the largest batch of deletes.
 pub(crate) const MIN_UNIT_BYTES: u64 = 4 << 20;
 

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::wire::api::responses::LiveMigration;
 use crate::migration::history::Record;
 use crate::migration::live_state::LiveHandle;

@@ -27,7 +27,6 @@ pub use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
 pub use self::listener::connection::Timeouts;
 #[doc(hidden)]
 pub use self::messages::error::ApiError;
-pub use self::messages::error::released::Code;
 #[cfg(feature = "fuzzing")]
 pub use self::messages::event_stream::watch_event;
 pub use self::messages::{input, limits};

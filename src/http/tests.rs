@@ -3,8 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -17,7 +15,7 @@ use super::messages::error::Code;
 use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;
 use super::*;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::limits;
 use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
@@ -25,14 +23,14 @@ use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
 use crate::os::blocking_pool::in_a_test;
-use crate::raft::{LockReport, Member, Node, NodeOptions, RaftStatus, Tcp};
+use crate::raft::{Member, Node, Options, RaftStatus};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 
 /// The routes, as the listener of a node without tokens calls them.
 fn router(app: AppState) -> Router {
     let http = r#"{"listen": "127.0.0.1:1", "insecure": false, "max_connections": 1}"#;
-    let (access, _) = ListenerAccess::new(&serde_json::from_str(http).unwrap()).unwrap();
+    let (access, _) = ListenerAccess::from_section(&serde_json::from_str(http).unwrap()).unwrap();
     let caller = access
         .auth()
         .caller(None, super::access::rights::Origin::Owner);
@@ -224,22 +222,8 @@ async fn single_node(dir: &DataDir) -> Node {
         let prepared = migration::prepare(&locked, &options, &control).unwrap();
         crate::storage::open(&prepared, 1).unwrap()
     });
-    let options = NodeOptions {
-        id: 1,
-        members: BTreeMap::new(),
-        join: false,
-        peer_listen: "127.0.0.1:7000".parse().unwrap(),
-        protection: None,
-        election_timeout: Duration::from_millis(600),
-        heartbeat: Duration::from_millis(50),
-        compare: Duration::ZERO,
-        log_keep: 64 << 20,
-        readers: 1,
-        transport: Arc::new(Tcp),
-        lock_report: LockReport::default(),
-        disk: None,
-    };
-    Node::start(dir, state_machine, options).await.unwrap()
+    let options = Options::new(1, "127.0.0.1:7000".parse().unwrap());
+    Node::start_with(dir, state_machine, options).await.unwrap()
 }
 
 /// Regression: the 503 held the list of paths, although the description promises an error.

@@ -78,7 +78,7 @@ fn without_scheme<'a>(text: &'a str, schemes: &[&str]) -> &'a str {
 
 /// Whether `text` is `HOST:PORT`, with a host name or an IP address. Port 0 and addresses such as
 /// `0.0.0.0` are refused, because nobody can connect to them.
-pub fn is_address(text: &str) -> bool {
+pub(crate) fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() != 0 && !address.ip().is_unspecified();
     }

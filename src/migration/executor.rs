@@ -20,7 +20,7 @@ use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
 use crate::config::rewrite::records_migration;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;

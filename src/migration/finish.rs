@@ -14,7 +14,7 @@ use super::{MigrationError, MigrationOptions};
 use crate::config::rewrite::{
     Migrated, RewriteFailure, RewriteOutcome, names_other_backend, record_migration,
 };
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};

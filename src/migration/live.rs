@@ -1,5 +1,5 @@
 //! The steps of a migration in the order of the live mode: the node serves between [`begin`] and
-//! the end of [`convert`].
+//! the end of [`convert_at`].
 //!
 //! Meanwhile the node's data is the source, which never changes, and the Raft log after the source's
 //! last entry. So a kill leaves a state machine, old or new, and a log that is ahead of it, and the
@@ -17,11 +17,11 @@ use super::planner::messages::as_migration_error;
 use super::planner::plan::{RedbToConvert, StartStep};
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions, Prepared};
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::statefile::reader::{CommitChoice, FileRole, Source, SourceError};
+use crate::statefile::reader::{CommitChoice, SourceError};
 
 /// Like [`prepare_keeping`](super::prepare_keeping). But if redb is to be migrated to SQLite, it
 /// only opens the source, and takes over the end of a legacy Raft log.
@@ -41,23 +41,12 @@ pub fn begin(
     Ok(executor.into_storage_to_open())
 }
 
-/// Does all steps that [`begin`] has left out. The copy has what the source has, and no later write.
+/// Does all steps that [`begin`] has left out, for the `commit` of the source that is served. The copy
+/// has what the source has, and no later write.
 ///
 /// # Errors
-/// As [`prepare`](super::prepare). It may be called again then.
-pub fn convert(
-    locked: &LockedDir,
-    options: &MigrationOptions,
-    control: &Control<'_>,
-) -> Result<Prepared, MigrationError> {
-    // The log is in use now. `begin` has already checked the source against it.
-    let source = Source::peek(&locked.dir().redb(), FileRole::StateMachine);
-    let commit = source.map(|source| source.commit()).unwrap_or_default();
-    convert_at(locked, options, commit, control)
-}
-
-/// Like [`convert`], for the `commit` of the source that is served.
-pub(crate) fn convert_at(
+/// As [`prepare`](super::prepare).
+pub fn convert_at(
     locked: &LockedDir,
     options: &MigrationOptions,
     commit: CommitChoice,

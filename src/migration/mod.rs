@@ -33,11 +33,11 @@ pub mod convert;
 pub(crate) mod dry_run;
 pub(crate) mod executor;
 pub mod history;
-pub(crate) mod legacy;
+pub mod legacy;
 pub mod live;
 pub(crate) mod live_state;
 pub mod original_file;
-pub(crate) mod planner;
+pub mod planner;
 pub mod progress;
 pub(crate) mod summary;
 
@@ -50,23 +50,19 @@ use std::path::{Path, PathBuf};
 
 use self::executor::Executor;
 use self::history::Record;
+use self::legacy::take_over_raft_log;
 use self::planner::messages;
 use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
 use self::planner::request::{PlanCaller, StartRequest};
 use self::planner::standalone::SourceOverrides;
 use self::progress::{Control, MigrationEvent};
-use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
+use crate::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::{FileRole, Source, identify};
 
-pub use self::backup::retention as backup_retention;
-pub use self::convert::preflight;
 pub use self::error::{MigrationError, Refused};
-pub use self::legacy::rollback_to_legacy;
-pub use self::legacy::take_over_raft_log;
-pub use self::planner::decide::{inspect, table as plan};
 
 /// The options of a start.
 #[derive(Clone, Debug)]

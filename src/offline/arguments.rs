@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use clap::builder::TypedValueParser as _;
 
-use crate::config::visible_path;
+use crate::input::path::visible_path;
 use crate::input::standard_stream;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.

@@ -16,6 +16,9 @@ pub enum RequestError {
     /// This node is not a member, or is fenced: nothing was done.
     #[error("{0}")]
     NoMember(String),
+    /// This node knows that its data is corrupt, and does not serve it: nothing was done.
+    #[error("{0}")]
+    Corrupt(String),
     /// The disk is full or nearly full: the request was refused, and nothing was done.
     #[error("{0}")]
     DiskFull(String),

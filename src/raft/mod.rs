@@ -5,7 +5,7 @@
 //! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
 //! 2. `corruption`, `disk`, `identity`, `store`, `network`.
 //! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `corruption::actions`, `server`, `start`, `rebuild`, `node`, `released`.
+//! 4. `leader`, `client`, `tasks`, `corruption::actions`, `server`, `start`, `rebuild`, `node`.
 //!
 //! Invariants:
 //!
@@ -32,7 +32,6 @@ mod network;
 mod node;
 mod options;
 mod rebuild;
-mod released;
 mod requests;
 mod run_state;
 mod server;
@@ -46,7 +45,6 @@ mod timing;
 mod types;
 
 pub(crate) use self::client::requester::Requester;
-pub(crate) use self::corruption::error::{Corruption, ServeError};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
@@ -59,11 +57,10 @@ pub(crate) use self::network::transport::tls::PeerTls;
 pub use self::network::transport::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
 pub use self::node::{Watch, WatchError};
-pub(crate) use self::options::Options;
+pub use self::options::Options;
 pub(crate) use self::rebuild::Rebuild;
 pub(crate) use self::rebuild::repair_log::{RebuildError, RepairLog};
 pub(crate) use self::rebuild::salvage::{Loss, Salvage};
-pub use self::released::{NodeOptions, announce_migration};
 pub(crate) use self::requests::KeyAt;
 pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,

@@ -1,4 +1,4 @@
-//! The options that a node runs on. They are private, so they can get new fields.
+//! The options that a node runs on.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,45 +9,45 @@ use tokio::sync::watch;
 
 use super::disk::health::LockReport;
 use super::identity::predecessors::Predecessors;
-use super::network::transport::tcp::Transport;
-use crate::config::settings::Protection;
+use super::network::transport::tcp::{Tcp, Transport};
+use crate::config::values::{DEFAULT_LOG_KEEP, Protection};
 use crate::format::wire::member_settings::ApiProtection;
 use crate::storage::log::Disk;
 
 /// The options with which a node starts.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub struct Options {
     /// This node's id.
     pub(crate) id: u64,
     /// The members that form a new cluster and their addresses; this node alone if empty.
     /// On every start, these addresses take precedence over those in the stored membership.
-    pub(crate) members: BTreeMap<u64, String>,
+    pub members: BTreeMap<u64, String>,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
-    pub(crate) join: bool,
+    pub join: bool,
     /// The address on which this node listens for peers. If `members` is empty, it is also this
     /// node's address in the new cluster's membership.
     pub(crate) peer_listen: SocketAddr,
     /// How nodes authenticate each other. With `None`, connections are not encrypted.
-    pub(crate) protection: Option<Protection>,
+    pub protection: Option<Protection>,
     /// How long a leader may be silent. `timing` derives the other times from it.
-    pub(crate) election_timeout: Duration,
+    pub election_timeout: Duration,
     /// How often a leader sends heartbeats.
-    pub(crate) heartbeat: Duration,
+    pub heartbeat: Duration,
     /// The minimum interval between comparisons of the members' data; zero for never.
-    pub(crate) compare: Duration,
+    pub compare: Duration,
     /// The minimum interval between scrubs of this node's data; zero for never.
-    pub(crate) scrub: Duration,
+    pub scrub: Duration,
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
-    pub(crate) log_keep: u64,
+    pub log_keep: u64,
     /// How many rounds of reads may run at once, for each kind of read (see `read_batcher`).
-    pub(crate) readers: usize,
+    pub readers: usize,
     /// How other nodes are reached.
-    pub(crate) transport: Arc<dyn Transport>,
+    pub transport: Arc<dyn Transport>,
     /// Where the node reports that it waits for a lock that another process holds.
     pub(crate) lock_report: LockReport,
     /// The disk that the log uses in place of its file, in a simulation.
-    pub(crate) disk: Option<Arc<dyn Disk>>,
+    pub disk: Option<Arc<dyn Disk>>,
     /// The address of this node's API, which it tells its peers. `None` until the API listens.
     pub(crate) http: Option<String>,
     /// How the API is protected, which the members compare. `None` without an API.
@@ -62,6 +62,32 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// For tests: a single node without an API, which neither compares nor scrubs its data.
+    #[must_use]
+    pub fn new(id: u64, peer_listen: SocketAddr) -> Self {
+        Self {
+            id,
+            members: BTreeMap::new(),
+            join: false,
+            peer_listen,
+            protection: None,
+            election_timeout: Duration::from_millis(600),
+            heartbeat: Duration::from_millis(50),
+            compare: Duration::ZERO,
+            scrub: Duration::ZERO,
+            log_keep: DEFAULT_LOG_KEEP,
+            readers: 4,
+            transport: Arc::new(Tcp),
+            lock_report: LockReport::default(),
+            disk: None,
+            http: None,
+            api_protection: None,
+            predecessors: Predecessors::default(),
+            expects_peers: false,
+            waits_for_leader: false,
+        }
+    }
+
     /// Whether the configuration says that this node is not alone.
     pub(super) fn names_peers(&self) -> bool {
         self.join || super::network::has_others(self.members.keys(), self.id)

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use crate::format::log_records::identity_corrupt;
 use crate::format::raft_metadata::RecordError;
-use crate::migration::planner::messages::{CORRUPTION, log_mismatch, settings};
 use crate::net::certificate::TlsError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
@@ -22,35 +21,13 @@ pub enum StartError {
     /// The state machine cannot be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The data directory belongs to another node.
-    #[error("{}", settings::other_node(*configured, *recorded, cluster_id, path))]
-    OtherNode {
-        /// The configured id.
-        configured: u64,
-        /// The recorded id.
-        recorded: u64,
-        /// The recorded cluster.
-        cluster_id: String,
-        /// The log that records it.
-        path: PathBuf,
-    },
-    /// The data has no recorded identity, like legacy data, and its membership lacks this node.
-    #[error("{}", settings::no_member(*configured, members, path))]
-    NoMember {
-        /// The configured id.
-        configured: u64,
-        /// The members, formatted for the message.
-        members: String,
-        /// The log.
-        path: PathBuf,
-    },
-    /// The initial members do not include this node.
-    #[error("{}", settings::not_initial(*configured, members))]
-    NotInitial {
-        /// The configured id.
-        configured: u64,
-        /// The members, formatted for the message.
-        members: String,
+    /// The data does not fit the configuration, or log and state machine do not belong together.
+    #[error("{text}")]
+    Refused {
+        /// The planner's explanation.
+        text: String,
+        /// The exit code of that problem.
+        exit: Exit,
     },
     /// Nodes that are configured as one cluster belong to two different clusters.
     #[error(
@@ -66,28 +43,10 @@ pub enum StartError {
         /// The id of the node that belongs to the other cluster.
         other: u64,
     },
-    /// The initial members exceed the maximum number of voters.
-    #[error("{}", settings::too_many_initial(*found))]
-    TooManyInitial {
-        /// How many there are.
-        found: usize,
-    },
     /// The Raft log is missing, the state machine has a cluster id, and this node has peers or is
     /// configured to join a cluster.
     #[error("{0}")]
     NoLog(String),
-    /// The state machine and the log belong to different clusters.
-    #[error("{}", log_mismatch::other_cluster(found, recorded, log, restore))]
-    OtherCluster {
-        /// The state machine's cluster.
-        found: String,
-        /// The log's cluster.
-        recorded: String,
-        /// The log.
-        log: PathBuf,
-        /// The commands that begin a new cluster with this state machine.
-        restore: String,
-    },
     /// The recorded identity of this node, or of its peers, does not decode.
     #[error("{}", identity_corrupt(path))]
     Identity {
@@ -99,9 +58,6 @@ pub enum StartError {
     /// A record in the log's metadata is corrupt.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// Log and state machine do not belong together.
-    #[error("{CORRUPTION}: {0}")]
-    Inconsistent(String),
     /// The address for other nodes is taken, or is not this machine's.
     #[error(
         "cannot listen on {address} for other nodes; {} (cluster.peer_listen)",
@@ -138,16 +94,9 @@ impl StartError {
         match self {
             Self::Log(error) => error.exit(),
             Self::Storage(error) => error.exit(),
-            Self::OtherNode { .. }
-            | Self::NoMember { .. }
-            | Self::NotInitial { .. }
-            | Self::TwoClusters { .. }
-            | Self::TooManyInitial { .. } => Exit::Config,
-            Self::Identity { .. }
-            | Self::Record(_)
-            | Self::Inconsistent(_)
-            | Self::NoLog(_)
-            | Self::OtherCluster { .. } => Exit::Data,
+            Self::Refused { exit, .. } => *exit,
+            Self::TwoClusters { .. } => Exit::Config,
+            Self::Identity { .. } | Self::Record(_) | Self::NoLog(_) => Exit::Data,
             Self::Listen { source, .. } => Exit::of_io(source),
             Self::Tls(error) => error.exit(),
             Self::Full(_) | Self::Thread(_) => Exit::Io,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::config::sections::HttpSection;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::format::wire::member_settings::{
     ApiProtection, RoleSummary, TokenDigest, hash_of_rights,
 };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Lifecycle;
 use super::signals::{Signal, Signals};
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::raft::Node;
 
 const STEP: &str = "add page checksums";

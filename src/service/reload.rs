@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::{NodeArguments, api_protection};
 use crate::config::LoadedConfig;
 use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
-use crate::config::settings::Protection;
+use crate::config::values::Protection;
 use crate::format::wire::member_settings::ApiProtection;
 use crate::fs::{durable, names};
 use crate::http::ListenerAccess;

@@ -11,7 +11,7 @@ use super::migration::ReadyToOpen;
 use super::serve::{self, ReadyStatus};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, OpenStorage, node_options, private_files, record_cluster, start_checks};
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;

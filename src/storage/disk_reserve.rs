@@ -32,8 +32,6 @@ use crate::os::threads::{self, NoThread};
 
 /// Twice the largest `unit`.
 pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
-/// On a small file system, two units are its size divided by this: 5 %, as in ext4.
-pub const RESERVE_DIVISOR: u64 = fs::reserve::DIVISOR;
 /// What is free for a stop and a start, on the smallest volume.
 pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
@@ -254,15 +252,11 @@ pub struct Space {
 }
 
 impl Space {
-    /// Checks `dir` now, and then ten times a second until the returned value is dropped.
+    /// Checks `dir` now, and then ten times a second until the returned value is dropped. `pages` are
+    /// those of the state machine.
     ///
     /// # Errors
     /// When the thread cannot be started.
-    pub fn watch(dir: &Path) -> Result<Arc<Self>, NoThread> {
-        Self::watch_with(dir, Box::new(Pages::default))
-    }
-
-    /// Like [`Self::watch`], for a state machine with these `pages`.
     pub(crate) fn watch_with(dir: &Path, pages: PageGauge) -> Result<Arc<Self>, NoThread> {
         let space = Arc::new(Self {
             dir: DataDir::new(dir),

@@ -48,7 +48,7 @@ pub(crate) use self::compaction::Follower;
 pub use self::compaction::ReadLog;
 pub use self::digest::Scrub;
 pub(crate) use self::digest::digest_file;
-use self::disk_reserve::{PageGauge, Pages};
+use self::disk_reserve::PageGauge;
 pub use self::error::StorageError;
 pub(crate) use self::fault::Fault;
 pub use self::live::{CatchUp, LiveEngine};
@@ -155,10 +155,6 @@ pub struct Work {
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.
-///
-/// A backend implements `read` and `apply_entries`, of which `get`, `scan` and `apply` are short
-/// forms. One without ttls may implement these three instead; its watches then can repeat a change,
-/// and report the removal of a key that did not exist.
 pub trait StateMachine: Send + Sync {
     /// The backend's name, as in the configuration.
     fn backend(&self) -> &'static str;
@@ -184,31 +180,19 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
-        let (last, no_ttl) = (self.applied().last_applied, |_: &str| Ok(None));
-        query.run(
-            last,
-            |keys| self.get(keys),
-            |range| self.scan(range),
-            no_ttl,
-        )
-    }
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError>;
 
     /// A page for a caller that needs only its keys. The values may be empty, and the ttls missing.
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
-        self.read(Query::Page(range))
-    }
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError>;
 
     /// All keys with a ttl.
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn expiries(&self) -> Result<Expiries, StorageError> {
-        Ok(Expiries::new())
-    }
+    fn expiries(&self) -> Result<Expiries, StorageError>;
 
     /// The record of the idempotency key `key`, and the records after the index `after`, in one view.
     ///
@@ -234,28 +218,22 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// As `apply`.
-    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
-        Ok(self.apply(entries)?.into_iter().map(Effect::from).collect())
-    }
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
     /// responses. Call it before the next `apply`.
-    fn finish_apply(&self) {}
+    fn finish_apply(&self);
 
     /// Checks that no other program has overwritten the file. The redb and memory backends do not
     /// implement this check.
     ///
     /// # Errors
     /// [`StorageError::Overwritten`].
-    fn require_own_content(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
+    fn require_own_content(&self) -> Result<(), StorageError>;
 
     /// How long to wait before the next [`apply`](Self::apply), so that a write-ahead log that
     /// cannot be emptied at the moment does not grow without bound. Does not access the disk.
-    fn pause(&self) -> Duration {
-        Duration::ZERO
-    }
+    fn pause(&self) -> Duration;
 
     /// Makes the entries that were applied before the call durable, and returns the last entry that
     /// is certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to
@@ -267,9 +245,7 @@ pub trait StateMachine: Send + Sync {
 
     /// Whether applied entries are durable in the Raft log alone, whatever
     /// [`persist`](Self::persist) does. Does not access the disk.
-    fn relies_on_log(&self) -> bool {
-        self.is_migrating()
-    }
+    fn relies_on_log(&self) -> bool;
 
     /// Whether a live migration has not switched yet. Until then, all that concerns the whole data
     /// fails with [`StorageError::Migrating`]. Does not access the disk.
@@ -303,33 +279,25 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn has_checksum(&self) -> Result<bool, StorageError> {
-        Ok(true)
-    }
+    fn has_checksum(&self) -> Result<bool, StorageError>;
 
     /// Whether each page of the SQLite database has a checksum; `None` for another backend. If not,
     /// [`compact`](Self::compact) adds them. Does not access the disk.
-    fn has_page_checksums(&self) -> Option<bool> {
-        None
-    }
+    fn has_page_checksums(&self) -> Option<bool>;
 
     /// The index of the last applied entry when an operator last accepted the rows, here or on the
     /// node whose copy this is. The entries up to it may lead to other rows.
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
-        Ok(None)
-    }
+    fn accepted_at(&self) -> Result<Option<u64>, StorageError>;
 
     /// Like [`digest`](Self::digest), but reads the disk, also checks the structure of the file, and gives it a
     /// checksum if it has none. Only one thread at a time may call it.
     ///
     /// # Errors
     /// As `digest`, and when the checksum cannot be written.
-    fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
-        self.digest(scrub.stop, scrub.on_view_taken)
-    }
+    fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError>;
 
     /// Replaces the content of the state machine with the snapshot at `from`. Afterwards that file
     /// is gone, and the new content is durable. A crash leaves the old content or the new one. The
@@ -345,27 +313,21 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// As `install_snapshot`.
-    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        self.install_snapshot(from)
-    }
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
 
     /// Moves the write-ahead log into the database and truncates it; `None` for
     /// a backend that has none.
     ///
     /// # Errors
     /// When the disk fails, or readers use the write-ahead log for too long.
-    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        Ok(None)
-    }
+    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError>;
 
     /// Returns once no checkpoint is due, or one has been tried. For a caller that applies faster
     /// than checkpoints can follow.
     ///
     /// # Errors
     /// When the disk fails or is full.
-    fn checkpoint_if_due(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
+    fn checkpoint_if_due(&self) -> Result<(), StorageError>;
 
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
     /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
@@ -375,23 +337,17 @@ pub trait StateMachine: Send + Sync {
     /// # Errors
     /// When the disk fails or has no room for the copy, or another program has the file open. The
     /// content stays the same in any case, and the caller must remove the file at `to`.
-    fn compact(&self, _to: &Path, _log: ReadLog<'_>) -> Result<bool, StorageError> {
-        Ok(false)
-    }
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError>;
 
     /// The current sizes of its files.
     fn sizes(&self) -> Sizes;
 
     /// The bytes in its file that hold nothing, and that [`compact`](Self::compact) gives back;
     /// `None` if that is not known.
-    fn reclaimable(&self) -> Option<u64> {
-        None
-    }
+    fn reclaimable(&self) -> Option<u64>;
 
     /// Tells [`disk_reserve`] by how much its files can still grow.
-    fn page_gauge(&self) -> PageGauge {
-        Box::new(Pages::default)
-    }
+    fn page_gauge(&self) -> PageGauge;
 
     /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
     /// fail afterwards. The memory backend saves nothing, and still answers `get` and `scan`.

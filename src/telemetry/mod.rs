@@ -1,7 +1,7 @@
 //! The text log: to the journal with fields, or to standard error as text or
 //! JSON, and also to a file if one is configured. In this module it is just "the log".
 //!
-//! [`init`] is called once, when the settings are known; from then on the macros of `tracing` write
+//! `init_section` is called once, when the settings are known; from then on the macros of `tracing` write
 //! to the log. [`events`] lists the events that an operator may want to find.
 //!
 //! Logging never fails, never waits and never stops the node: each output has its own queue and
@@ -22,7 +22,7 @@ mod text;
 
 use crate::config::log_filter::{self, FilterError};
 use crate::config::sections::LogSection;
-use crate::config::settings::{LogFormat, LogSettings};
+use crate::config::values::LogFormat;
 use crate::os::exit::Exit;
 use crate::os::panics;
 use crate::os::threads::{self, NoThread};
@@ -66,7 +66,7 @@ pub enum TelemetryError {
         /// The reason.
         source: io::Error,
     },
-    /// The process has a log already: [`init`] was called twice.
+    /// The process has a log already: `init_section` was called twice.
     #[error("Cannot set up the log; please report this as a bug")]
     Init(#[source] TryInitError),
     /// The thread of an output could not be started.
@@ -173,7 +173,7 @@ impl LoggingHandle {
     }
 }
 
-/// Whether [`init`] has succeeded in this process.
+/// Whether `init_section` has succeeded in this process.
 #[must_use]
 pub fn is_set_up() -> bool {
     OUTPUTS.get().is_some()
@@ -250,10 +250,6 @@ pub(crate) fn folds_lines(settings: &LogSection) -> bool {
 /// # Errors
 ///
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
-pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
-    init_section(&settings.into())
-}
-
 pub(crate) fn init_section(settings: &LogSection) -> Result<LoggingHandle, TelemetryError> {
     let filter = log_filter::parse(&settings.filter)?;
     let (main, journal_error) =

@@ -217,15 +217,18 @@ fn a_process_that_logs() {
     let Some(file) = std::env::var_os("ASPEN_TEST_LOG_FILE").map(PathBuf::from) else {
         return;
     };
-    let options = LogSettings {
+    let options = LogSection {
         filter: "info".into(),
         format: LogFormat::Auto,
         file: Some(file),
     };
-    init(&options).unwrap();
+    init_section(&options).unwrap();
     events::storage_initialized("sqlite");
     tracing::info!(target: "aspen", "Going on");
-    assert!(matches!(init(&options), Err(TelemetryError::Init(_))));
+    assert!(matches!(
+        init_section(&options),
+        Err(TelemetryError::Init(_))
+    ));
     flush();
 }
 

@@ -492,19 +492,3 @@ fn rolling_migrate_restarts_no_node_if_a_dry_run_fails_or_a_node_is_down() {
     assert_eq!(output.status.code(), Some(69), "{}", text(&output));
     assert!(!request_file.exists());
 }
-
-#[test]
-fn a_scrub_on_a_release_without_scrubs_asks_for_an_upgrade() {
-    let dir = common::fixture::scratch();
-    let mut real = common::node::node_on(&dir.join("data")).start();
-    let status = common::node::get(real.ready(), "/status").json();
-    let node = elections::fake_node(move |target| match target {
-        "/admin/scrub" => elections::http_response("404 Not Found", &serde_json::json!({})),
-        _ => elections::http_response("200 OK", &status),
-    });
-    let scrub = common::ctl(&[&node, "scrub"]);
-    assert!(
-        scrub.code == 69 && scrub.err.contains("earlier release"),
-        "{scrub:?}"
-    );
-}

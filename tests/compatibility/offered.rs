@@ -1,6 +1,6 @@
-//! Every flag, key, variable, route, field, metric and event that a release offered is still there.
+//! Every flag, key, variable, route, field, metric and event that the last release offered is still there.
 //!
-//! A release's list is `offered.txt` among its fixtures. This test writes the list of this tree to
+//! That release's list is `offered.txt` among its fixtures. This test writes the list of this tree to
 //! `target/tmp/offered.txt`, from where a release copies it.
 
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use serde_json::Value;
 type Lines = BTreeSet<String>;
 
 #[test]
-fn nothing_that_a_release_offered_is_renamed_or_removed() {
+fn nothing_that_the_last_release_offered_is_renamed_or_removed() {
     let mut offered = Lines::new();
     for command in [
         aspen::service::NodeArguments::command(),
@@ -33,14 +33,12 @@ fn nothing_that_a_release_offered_is_renamed_or_removed() {
     let text: String = offered.iter().map(|line| format!("{line}\n")).collect();
     std::fs::write(target_tmp_dir().join("offered.txt"), text).unwrap();
 
-    // The first release has no list.
-    for release in &RELEASES[1..] {
-        let list = repository().join(format!("tests/fixtures/{release}/offered.txt"));
-        let list = std::fs::read_to_string(list).unwrap();
-        assert!(list.lines().count() > 500, "{release}");
-        let gone = list.lines().filter(|line| !offered.contains(*line));
-        assert_eq!(Vec::from_iter(gone), [""; 0], "offered by {release}");
-    }
+    let release = RELEASES.last().unwrap();
+    let list = repository().join(format!("tests/fixtures/{release}/offered.txt"));
+    let list = std::fs::read_to_string(list).unwrap();
+    assert!(list.lines().count() > 500, "{release}");
+    let gone = list.lines().filter(|line| !offered.contains(*line));
+    assert_eq!(Vec::from_iter(gone), [""; 0], "offered by {release}");
 }
 
 fn add_command(lines: &mut Lines, above: &str, command: &clap::Command) {

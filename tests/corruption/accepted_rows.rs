@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use common::client::{eventually, healthy, put, request_with_retry, value};
 use common::cluster::Cluster;
 use common::corruption::{KEY, fill, flip_bit};
-use common::previous_release::node_of_release;
 use common::{ctl_at, read};
 use serde_json::json;
 
@@ -137,33 +136,4 @@ fn a_node_whose_first_member_is_empty_has_no_intact_member() {
         value(cluster.address(2), KEY).as_deref(),
         Some("BALANCE-9000")
     );
-}
-
-#[test(slow)]
-fn a_member_of_release_0_4_0_prevents_it_and_can_open_accepted_rows() {
-    let Some(previous) = node_of_release("0.4.0") else {
-        return;
-    };
-    let mut cluster = Cluster::new(&["sqlite"; 2]);
-    let present = cluster.program.clone();
-    start_first(&mut cluster, 2);
-    edit(&mut cluster, 1);
-    read::query(
-        &state_machine(&cluster, 2),
-        "DELETE FROM state_machine_kv WHERE key = 'a001'",
-    );
-    cluster.stop(2);
-    cluster.start(1);
-    cluster.program.clone_from(&previous);
-    cluster.start(2);
-    let refused = ctl_at(cluster.address(1), &["scrub", "--accept"]);
-    assert!(refused.err.contains("before 0.5.0"), "{refused:?}");
-
-    cluster.stop(2);
-    cluster.program = present;
-    cluster.start(2);
-    assert_eq!(ctl_at(cluster.address(1), &["scrub", "--accept"]).code, 0);
-    cluster.stop(2);
-    cluster.program = previous;
-    assert_edited(cluster.start(2));
 }

@@ -4,16 +4,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use common::client::{eventually, put, send_request, value};
+use common::client::{eventually, send_request, value};
 use common::corruption::{KEY, RIGHT, assert_no_alarm, fill, flip_bit};
 use common::fixture::{self, scratch};
-use common::node::{bare_node_of, get, node_on};
-use common::previous_release::node_of_release;
+use common::node::{get, node_on};
 use common::{convert, ctl_at, ctl_ok, has, read};
-use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::{integrity, scrub};
+use super::integrity;
 
 const DATABASE: &str = "state-machine.db";
 const RENEWED: &str = "Renewed the checksums";
@@ -90,38 +88,6 @@ fn the_shell_checkpoints_and_vacuums_under_load() {
     )));
     let vacuum = format!("VACUUM; {checkpoint}");
     assert!(serve_intact(&dir, |address| under_load(address, &vacuum)));
-    assert_is_protected(&dir);
-}
-
-#[test(slow)]
-fn a_file_without_page_checksums_is_converted_and_survives_downgrades_with_writes() {
-    let Some(previous) = node_of_release("0.6.0") else {
-        return;
-    };
-    let dir = scratch();
-    let start_previous = || {
-        let launch = bare_node_of(&previous).env("ASPEN_DATA_DIR", dir.as_os_str());
-        launch.env("ASPEN_HTTP_ADDR", "127.0.0.1:0").start()
-    };
-    let mut old = start_previous();
-    fill(old.ready());
-    old.stop().with(0);
-    serve_intact(&dir, |address| {
-        assert!(!ctl_at(address, &["status"]).out.contains("checksums"));
-    });
-    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        let mut old = start_previous();
-        let address = old.ready();
-        let long = signal.as_str().repeat(3000);
-        put(address, "a150", &long);
-        assert!(scrub(address).is_null());
-        old.signal(signal);
-        old.end();
-        assert!(serve_intact(&dir, |address| assert_eq!(
-            value(address, "a150"),
-            Some(long)
-        )));
-    }
     assert_is_protected(&dir);
 }
 

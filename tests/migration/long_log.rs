@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use aspen::config::settings::DEFAULT_LOG_KEEP;
+use aspen::config::values::DEFAULT_LOG_KEEP;
 use aspen::format::entry::{Change, Entry, Payload};
 use aspen::format::raft_metadata::{self, LogId};
 use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver};

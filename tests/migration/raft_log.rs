@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aspen::config::settings::{Backend, BackupKind, Verify};
+use aspen::config::values::{Backend, BackupKind, Verify};
 use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;

@@ -55,14 +55,13 @@ const FOREIGN: &[&str] = &[
     "--wait",
 ];
 /// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
-/// placeholders for keys, the token of `aspen-rolling-restart`, and variables of tests.
+/// placeholders for keys, and variables of tests.
 const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
     "ASPEN_SECTION__KEY",
     "ASPEN_HTTP__CLIENTS__SHOP__WRITE",
     "ASPEN_CLUSTER__INITIAL_MEMBERS__1__PEER",
     "ASPEN_CLUSTER__INITIAL_MEMBERS__1__HTTP",
-    "ASPEN_ADMIN_TOKEN",
     "ASPEN_REQUIRE_ALL_TESTS",
     "ASPEN_TEST_ALL_CASES",
     "ASPEN_TEST_EXHAUSTIVE",

@@ -1,23 +1,15 @@
 //! The targets of log messages. Operators name them in `log.filter`, so they never change.
 
-use aspen::config::log_filter;
-use tracing::Level;
-
 use super::house_style::code_of_src;
 
 const RELEASED: &str = include_str!("../fixtures/log-targets");
 
 #[test]
-fn a_target_of_an_earlier_release_selects_what_it_selected() {
+fn every_target_of_the_last_release_is_still_used() {
     let code: String = code_of_src().into_iter().map(|file| file.code).collect();
-    for line in RELEASED.lines().filter(|line| !line.starts_with('#')) {
-        let (released, selected) = line.split_once(' ').unwrap_or((line, line));
-        let filter = log_filter::parse(&format!("off,{released}=debug")).unwrap();
-        for target in selected.split(' ') {
-            let is_used = code.contains(&format!("\"{target}\""));
-            assert!(is_used, "no message has the target {target}");
-            assert!(filter.would_enable(target, &Level::DEBUG), "{line}");
-        }
+    for target in RELEASED.lines().filter(|line| !line.starts_with('#')) {
+        let is_used = code.contains(&format!("\"{target}\""));
+        assert!(is_used, "no message has the target {target}");
     }
 }
 

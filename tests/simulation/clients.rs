@@ -405,6 +405,7 @@ impl ActiveClient {
             Err(
                 error @ (RequestError::NoLeader
                 | RequestError::NoMember(_)
+                | RequestError::Corrupt(_)
                 | RequestError::UpgradeNeeded(_)
                 | RequestError::DiskFull(_)),
             ) => self.clients.history.record_refusal(&error.to_string()),

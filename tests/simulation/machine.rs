@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use aspen::config::settings::{Backend, Protection, Secret};
+use aspen::config::values::{Backend, Protection, Secret};
 use aspen::format::entry::Request;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
@@ -213,7 +213,7 @@ impl Machine {
                     .insert(Arc::new(LiveEngine::open(*source, &dir, 2)?))
                     .clone(),
             };
-        let node = Node::start(&dir, state_machine, self.options()).await?;
+        let node = Node::start_with(&dir, state_machine, self.options()).await?;
         self.state().node = Some(node.clone());
         for _ in 0..SERVED {
             let (machine, clients) = (Arc::clone(&self), Arc::clone(&self.clients));
@@ -231,7 +231,8 @@ impl Machine {
                 None => sleep(POLL_INTERVAL).await,
                 Some(Command::Stop) => break,
                 Some(Command::Copy) => {
-                    copy = Some(live::convert(&locked, &options, &control)?);
+                    let commit = migrating.as_ref().unwrap().source_commit;
+                    copy = Some(live::convert_at(&locked, &options, commit, &control)?);
                     self.state().done += 1;
                 }
                 Some(Command::Switch) => {
@@ -259,25 +260,23 @@ impl Machine {
         Ok(())
     }
 
-    fn options(&self) -> raft::NodeOptions {
-        raft::NodeOptions {
-            id: self.id,
-            members: self.members.clone(),
-            join: self.members.is_empty(),
-            peer_listen: SocketAddr::from((address(self.id), PORT)),
-            protection: Some(Protection::Secret {
-                own: Secret::new("b6c5a1f0e7d24938a1b2c3d4e5f60718"),
-                second: None,
-            }),
-            election_timeout: ELECTION,
-            heartbeat: Duration::from_millis(250),
-            compare: Duration::from_secs(5),
-            log_keep: LOG_KEEP,
-            readers: 4,
-            transport: Arc::new(Simulated),
-            lock_report: aspen::raft::LockReport::default(),
-            disk: Some(Arc::new(self.disk.clone())),
-        }
+    fn options(&self) -> raft::Options {
+        let peer_listen = SocketAddr::from((address(self.id), PORT));
+        let mut options = raft::Options::new(self.id, peer_listen);
+        options.members = self.members.clone();
+        options.join = self.members.is_empty();
+        options.protection = Some(Protection::Secret {
+            own: Secret::new("b6c5a1f0e7d24938a1b2c3d4e5f60718"),
+            second: None,
+        });
+        options.election_timeout = ELECTION;
+        options.heartbeat = Duration::from_millis(250);
+        options.compare = Duration::from_secs(5);
+        options.scrub = options.compare;
+        options.log_keep = LOG_KEEP;
+        options.transport = Arc::new(Simulated);
+        options.disk = Some(Arc::new(self.disk.clone()));
+        options
     }
 
     async fn carry_out(self: &Arc<Self>, node: &Node, command: Command) {

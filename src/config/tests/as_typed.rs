@@ -184,7 +184,7 @@ fn every_secret_can_come_from_a_file() {
     let mistaken = Given::file(format!("http.token_file = '{TOKEN}'"));
     let problem = &mistaken.problems()[0];
     assert!(problem.contains("No such file") && !problem.contains(TOKEN));
-    of_local_node([], &mistaken.path()).unwrap();
+    LoadedConfig::of_local_node([], &mistaken.path()).unwrap();
 }
 
 #[test]

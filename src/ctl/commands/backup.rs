@@ -21,7 +21,6 @@ use time::macros::format_description;
 
 use self::space::NodeDisk;
 use super::verify_backup::{self, VerifiedBackup};
-use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
@@ -33,6 +32,7 @@ use crate::format::sqlite;
 use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::temporary_file::{self, TemporaryFile};
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
+use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::statefile::reader::Source;
 

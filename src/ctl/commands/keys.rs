@@ -10,7 +10,6 @@ use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::listing::{Fields, Listing};
-use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::{output_file, spool};
@@ -19,6 +18,7 @@ use crate::format::limits::{self, MAX_VALUE_BYTES};
 use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
 use crate::format::wire::api::responses::{BatchDone, KeyValue, Removed, Written};
+use crate::input::path::visible_path;
 use crate::input::{quantity, standard_stream};
 use crate::telemetry::{self, Chain};
 

@@ -4,8 +4,8 @@
 //! brings those to its index. So all pairs are of the moment of the last page, the node holds no
 //! transaction open, and its history of changes must last only from one page to the next.
 //!
-//! A node before 0.7.0 lists only pairs, and one before 1.1.0 does not tell the TTL of a change. Any
-//! request may end up at such a node, so each falls back by itself.
+//! A node of 1.0.0 does not tell the TTL of a change. Any request may end up at such a node, so each
+//! falls back by itself.
 
 use std::io;
 use std::path::Path;
@@ -187,26 +187,13 @@ impl<'a> Listing<'a> {
 
     pub(super) fn count(&self) -> Result<u64, CtlError> {
         let target = format!("/api/count?{}", self.query);
-        match self.client.request(HttpRequest::get(&target)) {
-            Ok(KeyCount { count }) => Ok(count),
-            Err(error) if lacks_route(&error) => {
-                let mut count = 0;
-                self.keys(|keys| {
-                    count += keys.len() as u64;
-                    Ok(())
-                })?;
-                Ok(count)
-            }
-            Err(error) => Err(error),
-        }
+        let KeyCount { count } = self.client.request(HttpRequest::get(&target))?;
+        Ok(count)
     }
 
     fn page_with(&self, fields: Fields, after: Option<&str>) -> Result<Page<'static>, CtlError> {
         if fields == Fields::Key {
-            match self.page("/api/keys", after) {
-                Err(error) if lacks_route(&error) => {}
-                page => return page.map(with_empty_values),
-            }
+            return self.page("/api/keys", after).map(with_empty_values);
         }
         self.page("/api/kv", after)
     }
@@ -235,15 +222,4 @@ fn with_empty_values(page: KeyPage) -> Page<'static> {
         next: page.next.map(Into::into),
         index: page.index,
     }
-}
-
-/// A client with limited rights gets 403 for a path that the node does not know.
-fn lacks_route(error: &CtlError) -> bool {
-    matches!(
-        error,
-        CtlError::Refused {
-            status: 403 | 404,
-            ..
-        }
-    )
 }

@@ -187,12 +187,7 @@ fn post_with_progress<T: DeserializeOwned>(
         client.request_with_long_timeout(endpoint, HttpRequest::post(target, None))
     });
     bar.finish_and_clear();
-    done.map_err(|error| match error {
-        CtlError::Refused { status: 404, .. } => CtlError::Precondition(format!(
-            "{endpoint} runs an earlier release, which has no {target}; upgrade it"
-        )),
-        error => error,
-    })
+    done
 }
 
 /// Does `work` on each endpoint, and fails at the end unless it was done on all. With `json`,

@@ -22,7 +22,6 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup;
-use crate::config::{is_address, visible_path};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
@@ -34,6 +33,8 @@ use crate::format::{Kind, rfc3339};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
+use crate::input::address::is_address;
+use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
 use crate::migration::history::{Record, RunInfo};

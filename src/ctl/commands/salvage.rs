@@ -8,11 +8,11 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup::{self, resolve_path};
-use crate::config::visible_path;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::responses::KeyValue;
+use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::migration::planner::messages::corruption;
 use crate::raft::Salvage;

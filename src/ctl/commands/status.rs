@@ -205,7 +205,6 @@ pub(crate) fn status(
 fn count_keys(client: &Client, survey: &mut Survey) -> Option<String> {
     let mut nodes = survey.nodes.values_mut();
     let node = nodes.find(|node| client.endpoints().contains(&node.endpoint))?;
-    // A node before 0.7.0 tells neither its directory nor its keys.
     let dir = node.status.storage.data_dir.clone()?;
     node.status = client
         .request_from(&node.endpoint, HttpRequest::get("/status?keys"))
@@ -465,7 +464,6 @@ fn problem_of_silent_node(
     {
         match status {
             503 => return Some(format!("does not serve: {message}")),
-            // Members before release 0.7.0 do not compare their tokens.
             401 | 403 => {
                 return Some(format!(
                     "refuses a token that other members accept, or they need none: {message}"

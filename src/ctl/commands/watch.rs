@@ -77,17 +77,7 @@ fn begin(client: &aspen_client::Client, options: &WatchOptions) -> Result<Watch,
     let watch = match &options.key {
         Some(key) => client.watch_key(key),
         None => client.watch(&options.prefix),
-    };
-    let watch = watch.map_err(|error| match CtlError::from(error) {
-        CtlError::Refused {
-            endpoint,
-            status: 404,
-            ..
-        } => CtlError::Precondition(format!(
-            "{endpoint} cannot watch keys: that needs release 0.3.0 or later"
-        )),
-        error => error,
-    })?;
+    }?;
     let index = options.after.unwrap_or(watch.index());
     Ok(watch.after(index))
 }

@@ -17,7 +17,7 @@ use super::refusal_kind::RefusalKind;
 use super::tls::{self, AnyCertificate, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::error::{CtlError, EndpointFailure};
 use crate::ctl::{ConnectionOptions, output};
 use crate::format::wire::api::responses::Status;

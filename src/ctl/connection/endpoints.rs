@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use super::tls::LocalCertificate;
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::config::{self, ConfigError};
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;

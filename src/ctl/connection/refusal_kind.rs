@@ -1,7 +1,7 @@
 //! Classifies a node's error response once, when it arrives.
 //!
-//! Released error codes cannot be split, and nodes of earlier releases have fewer of them, so some
-//! cases differ only in their messages. The rest of `aspenctl` decides by [`RefusalKind`].
+//! Released error codes cannot be split, so some cases differ only in their messages. The rest of
+//! `aspenctl` decides by [`RefusalKind`].
 
 use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::responses::NEWCOMER_UNREACHABLE;
@@ -13,8 +13,6 @@ pub(crate) enum RefusalKind {
     DataCorrupt,
     /// The node that is to be added does not answer.
     NewcomerUnreachable,
-    /// The request has a field that the node's release does not know.
-    UnknownField,
     Other,
 }
 
@@ -24,7 +22,6 @@ impl RefusalKind {
             (500, "data_corrupt") => Self::DataCorrupt,
             (500, _) if message.starts_with(CORRUPT) => Self::DataCorrupt,
             (503, _) if message.contains(NEWCOMER_UNREACHABLE) => Self::NewcomerUnreachable,
-            (400, _) if message.contains("unknown field") => Self::UnknownField,
             _ => Self::Other,
         }
     }
@@ -32,7 +29,7 @@ impl RefusalKind {
 
 #[cfg(test)]
 mod tests {
-    use super::RefusalKind::{self, DataCorrupt, NewcomerUnreachable, Other, UnknownField};
+    use super::RefusalKind::{self, DataCorrupt, NewcomerUnreachable, Other};
 
     #[test]
     fn responses_are_classified_by_their_code_or_by_the_words_of_released_nodes() {
@@ -46,7 +43,6 @@ mod tests {
             (503, "data_corrupt", corrupt, Other),
             (503, "not_yet", newcomer, NewcomerUnreachable),
             (503, "not_yet", "node 4 is catching up", Other),
-            (400, "bad_request", "unknown field `ttl`", UnknownField),
             (400, "bad_request", newcomer, Other),
         ] {
             let found = RefusalKind::parse(status, code, message);

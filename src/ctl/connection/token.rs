@@ -5,10 +5,11 @@ use std::path::Path;
 
 use aspen_client::internal::token::BearerToken;
 
+use crate::config;
 use crate::config::sections::HttpSection;
-use crate::config::settings::Secret;
-use crate::config::{self, Invisible};
+use crate::config::values::Secret;
 use crate::ctl::error::CtlError;
+use crate::input::invisible::Invisible;
 use crate::input::standard_stream::{self, or_standard_input};
 use crate::input::{secret, words};
 

@@ -260,10 +260,6 @@ pub(in crate::ctl) enum Refusal {
     #[error("{0} cannot be rotated: {1}")]
     NotRotatable(&'static str, String),
     #[error(
-        "the aspenctl that has started this one is of release 0.5.0. Install the same release on all machines"
-    )]
-    EarlierController,
-    #[error(
         "this machine has data of another cluster, or of another member. With --replace, it is set aside"
     )]
     OtherData,
@@ -443,7 +439,6 @@ impl Refusal {
             | Self::ForeignAuthority
             | Self::RotationUnfinished { .. }
             | Self::NotRotatable(..)
-            | Self::EarlierController
             | Self::TooManyInitialMembers => Exit::Config,
         };
         exit.code()

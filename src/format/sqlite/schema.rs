@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::Connection;
 
 use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
@@ -209,26 +209,6 @@ pub(crate) fn corrupt_object(connection: &Connection) -> rusqlite::Result<Option
     }))
 }
 
-/// Drops the objects that no release wrote, where that is possible. Call this only on a copy that
-/// this process has made: the data in those objects is lost.
-///
-/// # Errors
-/// When SQLite fails.
-pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
-    for object in unknown_objects(connection)?
-        .iter()
-        .filter(|o| o.is_removable())
-    {
-        match connection.execute_batch(&object.drop_statement()) {
-            // SQLite cannot drop a virtual table whose extension is not loaded. The object stays,
-            // and the receiver of the copy decides whether to accept it.
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {}
-            dropped => dropped?,
-        }
-    }
-    Ok(())
-}
-
 /// The objects that no release wrote, in an order in which they can be dropped. Objects that SQLite
 /// drops together with their table or view are left out.
 fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<SchemaObject>> {
@@ -376,19 +356,6 @@ mod tests {
             connection.execute_batch(statements).unwrap();
             check(&connection, &path).unwrap();
         }
-    }
-
-    #[test]
-    fn a_table_that_only_an_extension_can_drop_stays_in_a_copy() {
-        let connection = Connection::open_in_memory().unwrap();
-        let statements = "CREATE VIEW v AS SELECT 1; PRAGMA writable_schema = ON;\
-             INSERT INTO sqlite_schema VALUES('table', 't', 't', 0, 'CREATE VIRTUAL TABLE t USING x');\
-             PRAGMA writable_schema = RESET;";
-        let statements = [SCHEMA, statements].concat();
-        connection.execute_batch(&statements).unwrap();
-        strip(&connection).unwrap();
-        let left = unknown_objects(&connection).unwrap();
-        assert_eq!(left.iter().map(|o| &*o.name).collect::<Vec<_>>(), ["t"]);
     }
 
     #[test]

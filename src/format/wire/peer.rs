@@ -12,10 +12,6 @@ use super::write_result::WriteResult;
 use crate::format::entry::{Entry, Request, Vote};
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
 
-/// From this protocol version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
-/// [`Call::LastVote`].
-pub const LAST_VOTE_PROTOCOL: u32 = 3;
-
 /// Identifies a node's data, and the process that runs on that data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
@@ -79,6 +75,12 @@ pub struct Hello {
     /// newest first.
     #[serde(default)]
     pub history: Vec<u64>,
+    /// Where the sender's API listens. The host may be a wildcard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http: Option<String>,
+    /// Whether the sender can read [`Verdict::Replaced`], as all since release 1.1.0 can.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_replaced: bool,
 }
 
 /// Why a node connects.
@@ -118,6 +120,12 @@ pub enum Verdict {
         /// As in [`Hello::history`].
         #[serde(default)]
         history: Vec<u64>,
+        /// As in [`Hello::http`].
+        #[serde(skip_serializing_if = "Option::is_none")]
+        http: Option<String>,
+        /// Why the listening node is fenced.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        barred: Option<String>,
     },
     /// The connection is refused, with the reason, and the connecting node is fenced: it no longer
     /// takes part in the cluster.
@@ -169,7 +177,8 @@ pub enum Call {
     /// Writes that a node forwards to the leader; answered by [`Answer::Written`].
     Write(Vec<Request>),
     /// Asks the leader which entry must be applied before a read; answered by
-    /// [`Answer::ReadIndex`].
+    /// [`Answer::ReadIndex`]. Nodes send [`Call::ReadIndexWithVote`] instead, but the numbers of the
+    /// later variants depend on this one.
     ReadIndex,
     /// An operator's command for the leader; answered by [`Answer::Commanded`].
     Command(Command),
@@ -252,7 +261,7 @@ pub enum Command {
     RemoveMember(u64),
     /// Say whether the node with this id may restart now.
     MayRestart(u64),
-    /// Raise the feature level to this one, for a client. From protocol 4 on.
+    /// Raise the feature level to this one, for a client.
     RaiseLevel(u32),
 }
 

@@ -65,20 +65,18 @@ fn a_configured_path_is_read_through_links_and_must_be_a_regular_file() {
 }
 
 #[test]
-fn a_file_that_was_replaced_after_it_was_examined_is_neither_removed_nor_renamed() {
+fn a_file_that_was_replaced_after_it_was_examined_is_not_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let (path, other) = (dir.path().join("file"), dir.path().join("other"));
     std::fs::write(&path, "old").unwrap();
     let examined = durable::open(&path).unwrap();
     std::fs::write(&other, "newer").unwrap();
     std::fs::rename(&other, &path).unwrap();
-    assert!(durable::remove_examined(&path, &examined).is_err());
     assert!(durable::rename_examined(&path, &other, &examined).is_err());
     assert_eq!(std::fs::read(&path).unwrap(), b"newer");
     let examined = durable::open(&path).unwrap();
     durable::rename_examined(&path, &other, &examined).unwrap();
-    durable::remove_examined(&other, &examined).unwrap();
-    assert!(!durable::exists(&other));
+    assert!(!durable::exists(&path));
 }
 
 #[test]

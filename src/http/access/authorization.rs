@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::refusals;
 use super::rights::{OpenAccess, OpenKeys, Origin, Permission, TokenRole, allows, foreign_key};
 use crate::config::sections::HttpSection;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::http::messages::error::{ApiError, Code};
 
 type Sha256 = [u8; SHA256_OUTPUT_LEN];

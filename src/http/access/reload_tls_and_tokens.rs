@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
 use crate::config::sections::HttpSection;
-use crate::config::settings::HttpSettings;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
 #[derive(Clone)]
@@ -24,10 +23,6 @@ impl ListenerAccess {
     ///
     /// # Errors
     /// When the certificate or its key cannot be used.
-    pub fn new(settings: &HttpSettings) -> Result<(Self, Vec<String>), TlsError> {
-        Self::from_section(&settings.into())
-    }
-
     pub(crate) fn from_section(settings: &HttpSection) -> Result<(Self, Vec<String>), TlsError> {
         let (tls, warnings) = match settings.tls() {
             Some((certificate, key)) => {
@@ -46,7 +41,7 @@ impl ListenerAccess {
         Ok((access, warnings))
     }
 
-    /// Reads the certificate again. Returns warnings as [`Self::new`] does. After an error, the
+    /// Reads the certificate again. Returns warnings as [`Self::from_section`] does. After an error, the
     /// current certificate stays in use.
     pub(crate) fn reload_certificate(
         &self,

@@ -16,7 +16,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::config::settings::{HttpSettings, Secret};
+use crate::config::sections::{ClientTable, HttpSection};
+use crate::config::values::Secret;
 
 /// After this long without an event a test has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,10 +36,11 @@ const GET: &str = "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 const POST: &str = "POST /read HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n";
 
 /// Settings as they are by default, on any port.
-fn settings() -> HttpSettings {
-    HttpSettings {
+fn settings() -> HttpSection {
+    HttpSection {
         listen: "127.0.0.1:0".parse().unwrap(),
         insecure: false,
+        open_keys: false,
         max_connections: 1024,
         tls_certificate: None,
         tls_key: None,
@@ -46,6 +48,7 @@ fn settings() -> HttpSettings {
         admin_token: None,
         second_token: None,
         second_admin_token: None,
+        clients: ClientTable::new(),
     }
 }
 
@@ -90,7 +93,7 @@ struct Server {
     waiting: mpsc::UnboundedReceiver<()>,
 }
 
-async fn start(times: Timeouts, settings: &HttpSettings) -> Server {
+async fn start(times: Timeouts, settings: &HttpSection) -> Server {
     let (drops, dropped) = mpsc::unbounded_channel();
     let (waits, waiting) = mpsc::unbounded_channel();
     let go = Arc::new(Semaphore::new(0));
@@ -119,7 +122,7 @@ async fn start(times: Timeouts, settings: &HttpSettings) -> Server {
         .route("/stubborn", post(stubborn));
     let listener = TcpListener::bind(settings.listen).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (access, _) = ListenerAccess::new(settings).unwrap();
+    let (access, _) = ListenerAccess::from_section(settings).unwrap();
     let (stop, stopped) = oneshot::channel();
     let serving = serve(listener, router, access.clone(), times, 0, async {
         let _ = stopped.await;
@@ -338,7 +341,7 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     assert_eq!(body["error"]["code"], "too_many_connections");
 
     settings.max_connections = 2;
-    server.access.set_limit(&(&settings).into());
+    server.access.set_limit(&settings);
     until(&mut server.send(GET).await, "hello").await;
     drop(first);
     // The server notices the close a little later. Until then it is full.

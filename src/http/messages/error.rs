@@ -15,7 +15,7 @@ use super::build_response;
 use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::responses::{Failure, Reason};
 use crate::os::exit::Exit;
-use crate::raft::{CommandError, Corruption, RequestError, ServeError, WatchError};
+use crate::raft::{CommandError, RequestError, WatchError};
 use crate::storage::StorageError;
 use crate::telemetry::counters::Count;
 
@@ -27,46 +27,28 @@ const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
 /// The only accepted content encoding: no encoding.
 const IDENTITY: HeaderValue = HeaderValue::from_static("identity");
 
-/// Defines an enum `Code`.
-macro_rules! code_enum {
-    ($visibility:vis, $($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
+/// Defines the enum `Code`.
+macro_rules! codes {
+    ($($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
         /// Why a request failed, in a form that programs can match.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        $visibility enum Code {
+        pub(crate) enum Code {
             $(#[doc = $meaning] $name,)*
         }
 
         impl Code {
+            /// All codes, in the order of the table.
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
+
             /// The HTTP status of an answer with this code.
-            #[must_use]
-            $visibility fn status(self) -> StatusCode {
+            pub(crate) fn status(self) -> StatusCode {
                 match self { $(Self::$name => StatusCode::$status,)* }
             }
 
             /// Its name in an answer. Codes share a name if programs need not distinguish them.
-            #[must_use]
-            $visibility fn name(self) -> &'static str {
+            pub(crate) fn name(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
-        }
-    };
-}
-
-/// The library's public enum gets no new variant, so the node runs on a private one with all codes.
-macro_rules! codes {
-    (public { $($public:tt)* } private { $($private:tt)* }) => {
-        pub(crate) mod released {
-            use super::StatusCode;
-            code_enum!(pub, $($public)*);
-        }
-        codes!($($public)* $($private)*);
-    };
-    ($($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
-        code_enum!(pub(crate), $($name = $status $text $meaning;)*);
-
-        impl Code {
-            /// All codes, in the order of the table.
-            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
 
             /// Counts an answer of this kind.
             pub(crate) fn count(self) {
@@ -86,7 +68,7 @@ macro_rules! codes {
     };
 }
 
-codes! { public {
+codes! {
     BadRequest = BAD_REQUEST "bad_request" "The path, the query or the body is not understood.";
     InvalidKey = BAD_REQUEST "invalid_key" "The key to be written is empty or holds U+0000.";
     InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key or Idempotency-After is not valid: see the description of the header.";
@@ -129,14 +111,13 @@ codes! { public {
     HistoryGone = GONE "history_gone" "The node no longer has the changes after this index. Read the keys again, and watch from their Aspen-Index.";
     UpgradeNeeded = UNPROCESSABLE_ENTITY "upgrade_needed" "A member, which the message names, is not known to run a release with ttls and conditions on batches; nothing was done.";
     TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
-} private {
     PreconditionFailed = PRECONDITION_FAILED "precondition_failed" "The key does not meet If-Match or If-None-Match; nothing was changed.";
     Forgotten = GONE "unconfirmed" "The cluster may have forgotten the writes after Idempotency-After. This request did nothing, but an earlier attempt may have been applied.";
     DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
     CopyCorrupt = INTERNAL_SERVER_ERROR "copy_corrupt" "The copy that the node has made fails its verification, and is not used; the node's own data is unchanged.";
     CorruptNode = SERVICE_UNAVAILABLE "data_corrupt" "This node does not serve its own data, which is corrupt; nothing was done. Ask another node.";
     CorruptLeader = SERVICE_UNAVAILABLE "data_corrupt" "The leader takes no such write until its corrupt data is repaired; nothing was done.";
-}}
+}
 
 /// The number of responses with each code, in the order of [`Code::ALL`]. Includes responses to
 /// requests and connections that were not admitted.
@@ -222,34 +203,14 @@ impl ApiError {
     }
 }
 
-impl From<Corruption> for ApiError {
-    fn from(corruption: Corruption) -> Self {
-        // Both have the status 503, on which clients and proxies try another member.
-        let code = match corruption {
-            Corruption::Node(_) => Code::CorruptNode,
-            Corruption::Leader(_) => Code::CorruptLeader,
-        };
-        Self::new(code, corruption.to_string())
-    }
-}
-
-impl<E: Into<Self>> From<ServeError<E>> for ApiError {
-    fn from(error: ServeError<E>) -> Self {
-        match error {
-            ServeError::Corrupt(corruption) => corruption.into(),
-            ServeError::Other(error) => error.into(),
-        }
-    }
-}
-
 impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
-        // A leader's refusal of a write arrives in this form, as do the errors of a library's user.
-        if let Some(corruption) = Corruption::parse(&error) {
-            return corruption.into();
-        }
         let code = match error {
             RequestError::NoLeader => Code::NoLeader,
+            RequestError::Corrupt(_) => Code::CorruptNode,
+            // `WriteResult` has no variant for corruption, so a leader's refusal has it in its text.
+            RequestError::NoMember(ref reason) if reason.contains(CORRUPT) => Code::CorruptNode,
+            RequestError::Stalled(ref reason) if reason.contains(CORRUPT) => Code::CorruptLeader,
             RequestError::NoMember(_) => Code::NotMember,
             RequestError::DiskFull(_) => Code::DiskFull,
             RequestError::Locked(_) => Code::StorageLocked,
@@ -358,7 +319,7 @@ mod tests {
 
     #[test]
     fn corruption_has_its_code_whatever_its_message_says() {
-        let error: ServeError = Corruption::Node("any words".into()).into();
+        let error = RequestError::Corrupt("any words".into());
         assert_eq!(
             ApiError::from(error),
             ApiError::new(Code::CorruptNode, "any words")
@@ -366,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_in_the_form_of_earlier_releases_has_its_code() {
+    fn corruption_in_the_words_of_a_leader_has_its_code() {
         let reason = "on node 2, the state machine is damaged (a flipped bit)";
         for (error, code) in [
             (RequestError::NoMember(reason.into()), Code::CorruptNode),

@@ -17,11 +17,12 @@ use serde::de::DeserializeOwned;
 use super::build_response;
 use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
-use crate::config::settings::MIN_NODE_ID;
-use crate::config::{Invisible, is_address};
+use crate::config::values::MIN_NODE_ID;
 use crate::format::entry::{Plain, Transaction};
 use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::format::wire::api::requests::{self, NewMember, Object};
+use crate::input::address::is_address;
+use crate::input::invisible::Invisible;
 use crate::raft::{Consistency, KeyFilter};
 use crate::storage::Range;
 

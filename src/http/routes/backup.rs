@@ -26,7 +26,7 @@ use crate::http::AppState;
 use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::ApiError;
 use crate::os::blocking_pool::{DropInBackground, blocking};
-use crate::raft::{RequestError, ServeError};
+use crate::raft::RequestError;
 use crate::telemetry::{counters, events, milliseconds};
 
 /// Bytes that are read and sent at a time: few enough system calls, little memory.
@@ -71,10 +71,8 @@ pub(crate) async fn backup(
     let node_id = app.status().await?.node_id;
     let began = Instant::now();
     let backup = node.make_backup().await.inspect_err(|error| {
-        let ServeError::Other(error) = error else {
-            return;
-        };
-        if matches!(error, RequestError::NoMember(_)) || error.waits_for_switch() {
+        let is_refusal = matches!(error, RequestError::NoMember(_) | RequestError::Corrupt(_));
+        if is_refusal || error.waits_for_switch() {
             return;
         }
         counters::BACKUPS_FAILED.inc();

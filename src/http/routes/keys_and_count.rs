@@ -40,7 +40,7 @@ pub(super) async fn list_keys(
     let (range, consistency) = input::range(uri.query())?;
     caller.require(Permission::Read(&range.prefix))?;
     let read = timeout(NODE_TIMEOUT, node.read_keys(range, consistency)).await;
-    let QueryResult { index, page, .. } = read.unwrap_or(Err(RequestError::Timeout.into()))?;
+    let QueryResult { index, page, .. } = read.unwrap_or(Err(RequestError::Timeout))?;
     let keys = Vec::from_iter(page.pairs.into_iter().map(|(key, _)| key));
     let next = if page.more {
         keys.last().cloned()
@@ -74,6 +74,6 @@ pub(super) async fn count_keys(
     let (prefix, consistency) = input::count(uri.query())?;
     caller.require(Permission::Read(&prefix))?;
     let counted = timeout(NODE_TIMEOUT, node.count_keys(prefix, consistency)).await;
-    let count = counted.unwrap_or(Err(RequestError::Timeout.into()))?;
+    let count = counted.unwrap_or(Err(RequestError::Timeout))?;
     Ok(build_response::json(StatusCode::OK, &KeyCount { count }))
 }

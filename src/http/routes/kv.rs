@@ -89,7 +89,7 @@ pub(super) async fn read(
 ) -> Result<KeyAt, ApiError> {
     caller.require(Permission::Read(key))?;
     let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
-    Ok(read.unwrap_or(Err(RequestError::Timeout.into()))?)
+    Ok(read.unwrap_or(Err(RequestError::Timeout))?)
 }
 
 /// Sets a key. With `expect`, only if the key holds that value (compare-and-set).

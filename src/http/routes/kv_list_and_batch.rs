@@ -48,7 +48,7 @@ pub(super) async fn list(
     let read = timeout(NODE_TIMEOUT, node.read_page(range, consistency)).await;
     let QueryResult {
         index, page, ttls, ..
-    } = read.unwrap_or(Err(RequestError::Timeout.into()))?;
+    } = read.unwrap_or(Err(RequestError::Timeout))?;
     let last = page.pairs.last().filter(|_| page.more);
     let next = last.map(|(key, _)| key.clone().into());
     let pairs = page

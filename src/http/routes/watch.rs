@@ -74,7 +74,7 @@ async fn begin(
     caller.require(Permission::Read(&prefix))?;
     let place = watcher_slots::take()?;
     let watch = tokio::select! {
-        watch = node.begin_watch(filter, after) => watch?,
+        watch = node.watch(filter, after) => watch?,
         () = app.until_stopping() => return Err(RequestError::Stopping.into()),
     };
     let watcher = Watcher {
@@ -120,7 +120,7 @@ impl Watcher {
         let batch = tokio::select! {
             biased;
             refusal = self.caller.until_refused(Permission::Read(&self.prefix)) => return Err(refusal),
-            batch = self.watch.next_batch(give_up) => batch?,
+            batch = self.watch.next(give_up) => batch?,
         };
         if batch.changes.is_empty() {
             tokio::select! {

@@ -20,7 +20,7 @@ use super::MigrationError;
 use super::error::step::BackupError;
 use super::original_file::Original;
 use super::progress::{Control, MigrationEvent, Phase};
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::Kind;
 use crate::fs::durable::{self, COPY_CHUNK, DurableError};
 use crate::fs::names;

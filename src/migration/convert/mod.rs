@@ -6,7 +6,7 @@
 //! - [`preflight`]: checks space, permissions, file systems and the size of rows.
 //! - `open_source`: opens and checks a source, and reports the progress.
 //!
-//! Any step may fail safely. Until [`Converted::publish`] renames the copy, a failure removes every
+//! Any step may fail safely. Until [`Converted::publish_to`] renames the copy, a failure removes every
 //! file that this run made. Only a backup stays, if the source has changed or lost its name.
 
 mod converter;
@@ -22,7 +22,7 @@ use time::OffsetDateTime;
 
 pub(super) use self::converter::Converter;
 use self::preflight::{PlannedWrites, Problem, Problems};
-pub(crate) use self::publish::IfExists;
+pub use self::publish::IfExists;
 pub(super) use self::publish::{NewBackup, Unpublished, file_for_copy, rename_into_place};
 use super::MigrationError;
 use super::backup::Backup;
@@ -30,7 +30,7 @@ use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::original_file::Original;
 use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::{Kind, rfc3339};
 use crate::fs::durable::DurableError;
 use crate::statefile::copy_rows::ReadSummary;
@@ -120,30 +120,14 @@ pub struct Converted {
 }
 
 impl Converted {
-    /// Gives the copy its name: the commit point. With `replace`, the copy replaces the file at
-    /// `target`; without it, `target` must not exist.
+    /// Gives the copy its name: the commit point. `if_exists` decides about a file at `target`.
     ///
     /// # Errors
     /// When the source or its backup was changed, the rename fails, or `control` says to stop. The
     /// copy is not published then. The sync of the directory can also fail, after the rename. The
-    /// copy is then removed again, but it stays at `target` if `replace` is set, if the source has
+    /// copy is then removed again, but it stays at `target` if it was to replace a file, if the source has
     /// lost its name, or if the removal fails.
-    pub fn publish(
-        self,
-        target: &Path,
-        replace: bool,
-        control: &Control<'_>,
-    ) -> Result<(Source, Record, Option<Backup>), MigrationError> {
-        let if_exists = if replace {
-            IfExists::Replace
-        } else {
-            IfExists::Fail
-        };
-        self.publish_to(target, if_exists, control)
-    }
-
-    /// [`Self::publish`], with a name for each choice.
-    pub(crate) fn publish_to(
+    pub fn publish_to(
         self,
         target: &Path,
         if_exists: IfExists,

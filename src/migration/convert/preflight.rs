@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::unistd::AccessFlags;
 
 use self::copy_size::CopySize;
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::{Kind, idempotency};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names, reserve};
@@ -154,7 +154,7 @@ pub(crate) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
     }
 }
 
-/// The result of [`dry_run_while_in_use`].
+/// The result of [`dry_run_with_warning`].
 #[derive(Debug)]
 pub struct LiveDryRun {
     /// How many rows there are.
@@ -165,19 +165,10 @@ pub struct LiveDryRun {
 
 /// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next
 /// start of the node that uses `redb` now. The file is in use, so its rows come from `scan`, and
-/// its checksums are not verified.
+/// its checksums are not verified. Also returns the warning of [`warning_of_reserve`].
 ///
 /// # Errors
 /// When `scan` fails, or the free space cannot be queried.
-pub fn dry_run_while_in_use<E: From<DurableError>>(
-    redb: &Path,
-    planned: PlannedWrites<'_>,
-    scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
-) -> Result<LiveDryRun, E> {
-    dry_run_with_warning(redb, planned, scan).map(|(dry_run, _)| dry_run)
-}
-
-/// Like [`dry_run_while_in_use`], with the warning of [`warning_of_reserve`].
 pub(crate) fn dry_run_with_warning<E: From<DurableError>>(
     redb: &Path,
     planned: PlannedWrites<'_>,

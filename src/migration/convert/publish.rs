@@ -56,7 +56,8 @@ pub(crate) fn rename_into_place(
 
 /// What publishing a copy does if its target exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfExists {
+pub enum IfExists {
+    /// The target stays, and the copy is not published.
     Fail,
     /// The target is the source, and the copy takes its place.
     Replace,
@@ -71,7 +72,7 @@ pub(crate) struct Unpublished {
 }
 
 impl Unpublished {
-    /// See [`super::Converted::publish`].
+    /// See [`super::Converted::publish_to`].
     pub(crate) fn publish(
         mut self,
         target: &Path,

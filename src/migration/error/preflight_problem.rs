@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::attributes_and_quota::Obstacle;
 use crate::fs::{ROOM_FOR_WRITES_BYTES, shell_quote};

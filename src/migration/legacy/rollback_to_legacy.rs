@@ -207,7 +207,7 @@ pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
 ///
 /// # Errors
 /// When anything fails or `control` says to stop. Neither file is there then, unless the state
-/// machine stays at `target` (see [`Converted::publish`]). In that case its log stays too.
+/// machine stays at `target` (see [`Converted::publish_to`]). In that case its log stays too.
 pub fn publish(
     converted: Converted,
     target: &Path,

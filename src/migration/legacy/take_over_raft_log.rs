@@ -36,7 +36,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::convert::{

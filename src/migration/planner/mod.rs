@@ -13,7 +13,7 @@
 //!
 //! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
 
-pub(crate) mod decide;
+pub mod decide;
 pub(crate) mod facts;
 pub(crate) mod messages;
 pub(crate) mod plan;
@@ -30,7 +30,7 @@ use self::facts::data_files::DataFiles;
 use self::plan::{StartPlan, StartStep};
 use self::request::StartRequest;
 use self::start_problem::StartProblem;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::CommitChoice;
 

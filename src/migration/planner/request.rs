@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::raft_log::stored_log::StoredLog;
 use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
-use crate::config::settings::{Backend, MigrationMode};
+use crate::config::values::{Backend, MigrationMode};
 use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
 

@@ -8,7 +8,7 @@ use super::facts::contents::{ContentsReader, identity_in};
 use super::facts::data_files::{DataFiles, log_of};
 use super::raft_log::stored_log::{InvalidLogState, StoredLog};
 use super::rules::torn_commits;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::fs::durable;
 use crate::fs::names::{DataDir, is_among};
 use crate::statefile::reader::{CommitChoice, legacy_node_ids};

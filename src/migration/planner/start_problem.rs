@@ -11,7 +11,7 @@ use super::facts::prior_data::PriorData;
 use super::raft_log::stored_log::InvalidLogState;
 use crate::config::cluster_record::ClusterRecord;
 use crate::config::legacy::NamedFile;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::raft_metadata::LogId;
 use crate::migration::MigrationError;
 use crate::os::exit::Exit;

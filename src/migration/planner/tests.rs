@@ -9,7 +9,7 @@ use super::raft_log::log_consistency::LogAndState;
 use super::request::ConfiguredNode;
 use super::rules::members::{check_initial, check_owner};
 use super::start_problem::{LogMismatch, NodeFiles, StartProblem};
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::names::DataDir;
@@ -122,7 +122,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others() {
             peer_listen: listen.parse().unwrap(),
             ..node(2)
         };
-        messages::restore_command(&files(&dir), &node)
+        messages::commands::restore(&files(&dir), &node)
     };
     let at = dir.display();
     let expected = |peer: &str| {

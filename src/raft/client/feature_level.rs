@@ -19,9 +19,6 @@ use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::types::RaftMembership;
 use crate::raft::{CommandError, RequestError};
 
-/// The first protocol with [`Command::RaiseLevel`].
-const RAISE_PROTOCOL: u32 = 4;
-
 /// The members, learners included, that are not known to read `level`. Empty if this release does
 /// not read it either.
 pub(crate) fn waits_for(local: &LocalNode, members: &RaftMembership, level: u32) -> Vec<u64> {
@@ -58,19 +55,6 @@ impl LeaderClient {
             Err(CommandError::NotYet(reason)) => Err(RequestError::Stalled(reason)),
             Err(CommandError::Request(error)) => Err(error),
             Err(_) => Err(RequestError::NoLeader),
-        }
-    }
-
-    /// Fails unless the leader `id` understands [`Command::RaiseLevel`].
-    pub(super) async fn require_raising_leader(
-        &self,
-        id: u64,
-        address: &str,
-    ) -> Result<(), Refusal> {
-        match self.context.peers.link(id, address, CONNECT_TIME).await {
-            Ok(link) if link.protocol() >= RAISE_PROTOCOL => Ok(()),
-            Ok(_) => Err(upgrade_needed(&[id])),
-            Err(_) => Err(Refusal::NotLeader),
         }
     }
 

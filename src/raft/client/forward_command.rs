@@ -116,7 +116,7 @@ impl LeaderClient {
                      the new node with an id that was never used"
                 ));
             }
-            Ok(found) => match found.introduction.barred {
+            Ok(found) => match found.barred {
                 Some(reason) => {
                     return refused(format!(
                         "the node at {peer} is barred: {}",
@@ -190,9 +190,6 @@ impl LeaderClient {
         address: &str,
         command: Command,
     ) -> Result<CommandOutcome, Refusal> {
-        if let Command::RaiseLevel(_) = command {
-            self.require_raising_leader(id, address).await?;
-        }
         let call = |_| Some(Call::Command(command));
         match self.forward(id, address, call, COMMAND_TIME).await {
             Ok(Some(Answer::Commanded(result))) => result,

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use super::{Confirmation, LeaderClient};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
+use crate::format::wire::peer::{Answer, Call};
 use crate::raft::RequestError;
 use crate::raft::leader::core_state;
 use crate::raft::network::{CONNECT_TIME, Link};
@@ -186,10 +186,7 @@ impl LeaderClient {
         let asked = async {
             let link = self.context.peers.link(id, address, CONNECT_TIME).await?;
             let call = match confirmation {
-                Confirmation::Majority if link.protocol() >= LAST_VOTE_PROTOCOL => {
-                    Call::ReadIndexWithVote(vote)
-                }
-                Confirmation::Majority => Call::ReadIndex,
+                Confirmation::Majority => Call::ReadIndexWithVote(vote),
                 Confirmation::Lease => Call::LeaseRead,
             };
             link.call(&call, REQUEST_TIME).await
@@ -222,14 +219,11 @@ impl LeaderClient {
 /// A voter's id and its last vote; `None` if the voter does not report it.
 type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
 
-/// Asks a voter for its last vote, unless it runs an older release or has too many such queries
-/// pending.
+/// Asks a voter for its last vote, unless it has too many such queries pending.
 fn query_vote(link: Link) -> Option<VoteQuery> {
-    let permit = link
-        .vote_query_permit()
-        .filter(|_| link.protocol() >= LAST_VOTE_PROTOCOL)?;
-    // A separate task, which continues when the read no longer needs the response: a peer before 0.9.0
-    // closes a connection on which many requests are cancelled.
+    let permit = link.vote_query_permit()?;
+    // A separate task, which continues when the read no longer needs the response. So the permits
+    // bound the queries in flight, and no read cancels a request.
     Some(tokio::spawn(async move {
         let response = link.call(&Call::LastVote, REQUEST_TIME).await;
         drop(permit);

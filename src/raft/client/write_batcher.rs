@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use super::requester::Requester;
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
-use crate::format::limits::sets_unusual_key;
 use crate::format::wire::peer::{Answer, Call};
 use crate::format::wire::write_result::WriteResult;
 use crate::os::pauses::{Moment, Pause};
@@ -212,10 +211,6 @@ impl LeaderClient {
                 is_below_limit
             };
             let count = queued.iter().map(fits).take_while(|fits| *fits).count();
-            // A leader of 0.3.0 refuses the whole message for such a key, so that write goes alone.
-            let goes_alone = |write: &PendingWrite| sets_unusual_key(&write.request);
-            let alone = queued.iter().take(count).position(goes_alone);
-            let count = alone.map_or(count, |at| at.max(1));
             let batch: Vec<_> = queued.drain(..count).collect();
             last_count = count;
             let client = self.clone();

@@ -5,12 +5,10 @@
 //! - `serving_rules` decides what a corrupt node may answer.
 //! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
 //!   `repair_source` checks that source in each scrub.
-//! - `error` is the error of a request that is refused because of corruption.
 //! - `actions` has what ends corruption. It needs the running node, whose other parts use the rest.
 
 pub(super) mod actions;
 pub(super) mod backup_reach;
-pub(super) mod error;
 mod history;
 mod repair_source;
 pub(super) mod scrubber;

@@ -62,3 +62,26 @@ impl CorruptionState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The node that has forwarded the write knows corruption only by these words.
+    #[test]
+    fn a_corrupt_leader_refuses_in_the_words_that_other_nodes_match() {
+        let state = CorruptionState::default();
+        state.found("a flipped bit".to_owned());
+        let conditional = Request::CompareAndSet {
+            key: "key".to_owned(),
+            expect: None,
+            value: "value".to_owned(),
+        };
+        let refusal = state.decidable(2, &[conditional]);
+        let words = "on node 2, the state machine is damaged (a flipped bit). ";
+        assert!(
+            matches!(&refusal, Err(WriteResult::Stalled(reason)) if reason.starts_with(words)),
+            "{refusal:?}"
+        );
+    }
+}

@@ -59,7 +59,7 @@ impl DiskHealth {
 }
 
 /// Where a node reports the lock of another process that it waits for. Clones share the report, so
-/// the caller of [`Node::start`](crate::raft::Node::start) can read it while the start waits.
+/// the caller of [`Node::start_with`](crate::raft::Node::start_with) can read it while the start waits.
 #[derive(Clone, Debug, Default)]
 pub struct LockReport(watch::Sender<DiskHealth>);
 

@@ -111,8 +111,7 @@ impl Progress {
         if self.own.log.room < Room::Writes && report.log.room < Room::Ample {
             return None;
         }
-        // A node of 0.9.0 does not say whom it reaches.
-        let mut logs = report.reaches.clone().unwrap_or_else(|| self.logs());
+        let mut logs = report.reaches.clone()?;
         logs.insert(id, report.log);
         if self.cannot_replicate {
             // This node has entries that the member never gets, so it would not vote for that member.

@@ -6,13 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
-use tonic::Code;
 
 use super::progress::{Peer, Progress};
-use crate::format::wire::peer::{Answer, Call, encode};
+use crate::format::wire::peer::{Answer, encode};
 use crate::format::wire::report::{Report, Room};
 use crate::raft::context::Context;
-use crate::raft::network::{Link, PeerError, grpc};
+use crate::raft::network::grpc;
 use crate::raft::timing::stall_timeout;
 use crate::raft::types::{RaftLogId, Types};
 
@@ -155,33 +154,12 @@ pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<
             context.peers.link(id, "", stall_timeout / 2).await.ok()?
         };
         let question = encode(&with_reach).ok()?.into();
-        match link.unary(grpc::REPORT, question, time_limit).await {
-            Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Unimplemented => {
-                ask_older_release(&link, stall_timeout).await
-            }
-            response => response.ok(),
-        }
+        link.unary(grpc::REPORT, question, time_limit).await.ok()
     };
     tokio::time::timeout(time_limit, asked).await.ok()?
 }
 
-/// A node of 0.9.0 says only whether its disk is well. One that is not counts as barely stalled.
-async fn ask_older_release(link: &Link, stall_timeout: Duration) -> Option<Report> {
-    let Ok(Answer::Disk { writes, leads }) = link.call(&Call::Disk, stall_timeout).await else {
-        return None;
-    };
-    let mut report = Report::default();
-    if leads {
-        report.apply_time = Some(Duration::ZERO);
-        report.log.room = Room::Ample;
-    } else if !writes {
-        report.is_stalled = true;
-        report.log.sync_time = stall_timeout;
-    }
-    Some(report)
-}
-
-/// The response to a leader of 0.9.0, and to one that looks for a successor at an operator's request.
+/// The response to a leader that looks for a successor at an operator's request.
 pub(crate) fn disk_state(context: &Context) -> Answer {
     let report = own_state(context);
     let delay = stall_timeout(context.election_timeout) / 2;

@@ -14,9 +14,8 @@
 //!
 //! Each message is JSON, preceded by its length as a little-endian `u16`.
 
-pub(crate) mod introduction;
-
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -24,11 +23,11 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use self::introduction::{InVerdict, Introduced, Introduction};
 use super::LocalNode;
 use super::transport::tcp::Connection;
 use crate::format::compatibility;
 use crate::format::wire::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
+use crate::input::address::is_address;
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
@@ -94,7 +93,8 @@ pub(crate) struct HandshakeResult {
     pub(crate) process: Process,
     /// The version of the peer protocol that both speak.
     pub(crate) protocol: u32,
-    pub(crate) introduction: Introduction,
+    /// Why the listening node is fenced. Such a node accepts only [`Purpose::Identify`].
+    pub(crate) barred: Option<String>,
 }
 
 /// Connects to `address`. This step has its own timeout, so that the error can name the slow step.
@@ -149,27 +149,23 @@ where
     };
     let is_for_requests = purpose == Purpose::Requests;
     let session_before = local.known.session(to);
-    let hello = Introduced::by(local, hello(local, cluster, to, purpose));
+    let hello = hello(local, cluster, to, purpose);
     write_first(stream, &hello, local).await?;
-    let mut response = read_introduced(stream).await?;
-    if matches!(response, (Verdict::Again, _)) {
+    let mut verdict = read(stream).await?;
+    if matches!(verdict, Verdict::Again) {
         write(stream, &hello).await?;
-        response = read_introduced(stream).await?;
+        verdict = read(stream).await?;
     }
-    let (
-        verdict,
-        InVerdict {
-            accepted: introduction,
-        },
-    ) = response;
-    let (protocol, process, cluster, agreed, history) = match verdict {
+    let (protocol, process, cluster, agreed, history, http, barred) = match verdict {
         Verdict::Accepted {
             protocol,
             process,
             cluster,
             agreed,
             history,
-        } => (protocol, process, cluster, agreed, history),
+            http,
+            barred,
+        } => (protocol, process, cluster, agreed, history, http, barred),
         Verdict::OtherCluster(cause) => return Err(HandshakeError::OtherCluster(sanitize(&cause))),
         Verdict::Refused(reason) => return Err(refused(&reason)),
         Verdict::Migrating(progress) => return Err(HandshakeError::Migrating(progress)),
@@ -213,13 +209,22 @@ where
             .record_id(&cluster, agreed)
             .await
             .map_err(rejected)?;
-        introduction.record(local, to);
+        record_http_address(local, to, http);
     }
     Ok(HandshakeResult {
         process,
         protocol,
-        introduction,
+        barred,
     })
+}
+
+/// Remembers where the API of node `id` listens. Call it only once its process is accepted.
+pub(crate) fn record_http_address(local: &LocalNode, id: u64, http: Option<String>) {
+    let is_valid = |http: &String| is_address(http) || http.parse::<SocketAddr>().is_ok();
+    local.http.set(id, http.filter(is_valid));
+    local
+        .http
+        .limit_to(|id| id == local.id() || local.cluster.is_member(id));
 }
 
 fn hello(
@@ -244,6 +249,8 @@ fn hello(
         feature_level: local.cluster.feature_level(),
         admitted: local.leader_contact.is_admitted(),
         history: local.history.clone(),
+        http: local.http.advertised(local.id()),
+        knows_replaced: true,
     }
 }
 
@@ -264,14 +271,6 @@ pub(crate) fn sanitize(text: &str) -> String {
 pub(crate) async fn read<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, HandshakeError> {
-    let (message, ()) = read_introduced(stream).await?;
-    Ok(message)
-}
-
-/// Reads a message, and the introduction in it, if there is one.
-pub(crate) async fn read_introduced<T: DeserializeOwned, I: DeserializeOwned + Default>(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> Result<(T, I), HandshakeError> {
     let length = stream.read_u16_le().await?;
     if length > MAX_BYTES {
         let message = format!("a message of {length} bytes");
@@ -279,9 +278,7 @@ pub(crate) async fn read_introduced<T: DeserializeOwned, I: DeserializeOwned + D
     }
     let mut bytes = vec![0; usize::from(length)];
     stream.read_exact(&mut bytes).await?;
-    // serde cannot read the 128-bit numbers of a flattened struct, so this takes two passes.
-    let introduction = serde_json::from_slice(&bytes).unwrap_or_default();
-    Ok((serde_json::from_slice(&bytes)?, introduction))
+    Ok(serde_json::from_slice(&bytes)?)
 }
 
 pub(crate) async fn write<T: Serialize>(

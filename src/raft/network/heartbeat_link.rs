@@ -5,7 +5,7 @@
 
 use futures_util::FutureExt as _;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::peer_connections::OpenConnection;
 use super::{CONNECT_TIME, Link, Peers};
@@ -38,7 +38,7 @@ impl HeartbeatLink {
 }
 
 async fn connect(peers: Peers, id: u64, address: String) -> Option<OpenConnection> {
-    if let Ok(Ok(open)) = timeout(CONNECT_TIME, peers.dial(id, &address)).await {
+    if let Ok(open) = peers.dial(id, &address).await {
         return Some(open);
     }
     // Reads can cause thousands of heartbeats a second, and each would try again.

@@ -2,7 +2,7 @@
 //!
 //! On an idle connection, HTTP/2's pings provide those bytes. But a ping waits behind the data in all
 //! buffers along the path, so its own timeout would close a slow link. Therefore the end at which data
-//! arrives sends *receipts*: empty messages on a stream of their own. A node before 0.9.0 sends none.
+//! arrives sends *receipts*: empty messages on a stream of their own.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

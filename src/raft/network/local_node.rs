@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::refusal_log::Refusals;
 use super::transport::connector::Connector;
 use super::transport::tls::PeerCertificates;
-use crate::config::settings::Protection;
+use crate::config::values::Protection;
 use crate::format::compatibility;
 use crate::format::wire::peer::Process;
 use crate::net::certificate::TlsError;

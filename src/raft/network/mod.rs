@@ -1,5 +1,5 @@
 //! The protocol between nodes: gRPC frames over HTTP/2 and TCP. The messages are encoded as
-//! [`format::peer`](crate::format::wire::peer) describes.
+//! [`wire::peer`](crate::format::wire::peer) describes.
 //! It uses `disk`, `identity` and `store`.
 //!
 //! Invariants:
@@ -58,7 +58,7 @@ pub(super) use self::snapshot::Receiver;
 #[cfg(test)]
 pub(super) use self::snapshot::send_as as send_snapshot_as;
 
-use crate::config::settings::Protection;
+use crate::config::values::Protection;
 use crate::telemetry::events;
 
 /// The leader sends no further append to a peer while this many bytes are unanswered. A network of

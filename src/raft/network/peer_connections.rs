@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2};
 use super::handshake::{self, HandshakeError, HandshakeResult};
@@ -30,7 +30,8 @@ use super::{CONNECT_TIME, LocalNode};
 use crate::format::advice::{NodeState, next_step};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{Answer, Call, Process, Purpose, decode};
+use crate::format::wire::peer::{Answer, Call, Process, Purpose, decode, encode};
+use crate::format::wire::report::Report;
 use crate::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";
@@ -41,6 +42,9 @@ const MAX_VOTE_QUERIES: usize = 64;
 
 /// How long requests in flight may continue after their peer is no longer accepted.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
+
+/// The highest protocol of all releases from 0.3.0 to 1.0.0.
+const PROTOCOL_OF_1_0: u32 = 4;
 
 /// A connection to a peer; a cheap handle.
 #[derive(Clone)]
@@ -111,6 +115,22 @@ impl Link {
     /// are sent only to peers that speak it: see `docs/reference/compatibility.md`.
     pub(crate) fn protocol(&self) -> u32 {
         self.protocol
+    }
+
+    /// The handshake does not tell such a peer from one of 1.0.0. But it knows no request for a
+    /// [`Report`], so this node would take it for a member that never answers.
+    async fn is_before_1_0(&self) -> bool {
+        if self.protocol > PROTOCOL_OF_1_0 {
+            return false;
+        }
+        let Ok(question) = encode(&false) else {
+            return false;
+        };
+        let response = self.unary::<Report>(grpc::REPORT, question.into(), CONNECT_TIME / 2);
+        match response.await {
+            Err(PeerError::Interrupted { source, .. }) => source.code() == Code::Unimplemented,
+            _ => false,
+        }
     }
 
     pub(super) fn timeout(&self) -> PeerError {
@@ -337,8 +357,7 @@ impl Peers {
     /// A new connection for a probe, whose failure is not logged.
     pub(crate) async fn new_link(&self, id: u64) -> Option<Link> {
         let address = self.address(id, "");
-        let dialed = timeout(CONNECT_TIME, self.dial(id, &address)).await;
-        Some(dialed.ok()?.ok()?.link)
+        Some(self.dial(id, &address).await.ok()?.link)
     }
 
     /// Records the incarnation of member `id`, and learns its session. Connects only if one of them
@@ -425,11 +444,11 @@ impl Peers {
         }
     }
 
-    /// Calls [`Self::dial`] with a timeout, notes whether the peer was reached, and logs changes.
+    /// Calls [`Self::dial`], notes whether the peer was reached, and logs changes.
     async fn connect(&self, id: u64, address: &str) -> Result<OpenConnection, PeerError> {
-        let dialed = timeout(CONNECT_TIME, self.dial(id, address)).await;
+        let dialed = self.dial(id, address).await;
         let peer = peer_name(id, address);
-        match dialed.unwrap_or_else(|_| Err(timed_out().into())) {
+        match dialed {
             Ok(open) => {
                 if self.0.reachability.reached(&peer) {
                     tracing::info!(
@@ -461,12 +480,25 @@ impl Peers {
         }
     }
 
-    /// Opens a connection for requests: TCP, TLS, the handshake, then HTTP/2.
+    /// Calls [`Self::open`] with a timeout, and refuses a peer that is too old.
     pub(super) async fn dial(
         &self,
         id: u64,
         address: &str,
     ) -> Result<OpenConnection, HandshakeError> {
+        let opened = timeout(CONNECT_TIME, Box::pin(self.open(id, address))).await;
+        let open = opened.map_err(|_| timed_out())??;
+        if open.link.is_before_1_0().await {
+            return Err(handshake::rejected(
+                "it runs a release before 1.0.0, which this node does not work with. Upgrade all \
+                 members to 1.0.0 first",
+            ));
+        }
+        Ok(open)
+    }
+
+    /// Opens a connection for requests: TCP, TLS, the handshake, then HTTP/2.
+    async fn open(&self, id: u64, address: &str) -> Result<OpenConnection, HandshakeError> {
         let Established {
             stream,
             certificates,

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::config::settings::BackupKind;
+use crate::config::values::BackupKind;
 use crate::format::Kind;
 use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
@@ -187,21 +187,10 @@ impl Node {
     }
 
     /// Finds out what would keep the next start from migrating this node's data to SQLite.
-    /// `None` if the backend is not redb.
+    /// `None` if the backend is not redb. Warns if the node would refuse writes after the migration.
     ///
     /// # Errors
     /// When the state machine fails.
-    pub async fn dry_run_migration(
-        &self,
-        backup: BackupKind,
-    ) -> Result<Option<LiveDryRun>, RequestError> {
-        Ok(self
-            .dry_run_with_warning(backup)
-            .await?
-            .map(|(dry_run, _)| dry_run))
-    }
-
-    /// The same, with a warning if the node would refuse writes after the migration.
     pub(crate) async fn dry_run_with_warning(
         &self,
         backup: BackupKind,

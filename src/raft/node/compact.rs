@@ -8,20 +8,16 @@ use crate::format::sqlite::OpenError;
 use crate::format::wire::api::responses::Compacted;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
-use crate::raft::{CommandError, Consistency, RequestError, ServeError};
+use crate::raft::{CommandError, Consistency, RequestError};
 use crate::storage::{self, StorageError};
 use crate::telemetry::storage_failure::Operation;
 use crate::telemetry::{events, milliseconds};
 
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.
-    pub(crate) async fn compact(&self) -> Result<Compacted, ServeError<CommandError>> {
+    pub(crate) async fn compact(&self) -> Result<Compacted, CommandError> {
         // A repair would hold the turn.
         self.require_servable(Consistency::Stale)?;
-        self.compact_in_turn().await.map_err(ServeError::Other)
-    }
-
-    async fn compact_in_turn(&self) -> Result<Compacted, CommandError> {
         let Some(turn) = self.0.snapshot_files.begin_compaction().await else {
             let reason = "a compaction is under way; /status shows its progress";
             return Err(CommandError::NotYet(reason.to_owned()));

@@ -19,7 +19,7 @@ use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::tasks::log_compaction::PURGE_TIMEOUT;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
-use crate::raft::{CommandError, Consistency, Corruption, RequestError, ServeError};
+use crate::raft::{CommandError, Consistency, RequestError};
 use crate::storage::log::LogError;
 use crate::storage::{QueryResult, StateMachine, StorageError};
 use crate::telemetry::storage_failure::Operation;
@@ -74,14 +74,14 @@ impl Node {
     /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
     pub(super) async fn read_elsewhere(
         &self,
-        error: ServeError,
+        error: RequestError,
         target: ReadTarget,
         consistency: Consistency,
-    ) -> Result<QueryResult, ServeError> {
+    ) -> Result<QueryResult, RequestError> {
         let is_corruption = match &error {
-            ServeError::Other(RequestError::Storage(error)) => error.corruption().is_some(),
-            ServeError::Corrupt(_) => self.0.client.inactive_reason().is_none(),
-            ServeError::Other(_) => false,
+            RequestError::Storage(error) => error.corruption().is_some(),
+            RequestError::Corrupt(_) => self.0.client.inactive_reason().is_none(),
+            _ => false,
         };
         if !is_corruption {
             return Err(error);
@@ -102,7 +102,7 @@ impl Node {
         &self,
         target: ReadTarget,
         consistency: Consistency,
-    ) -> Result<QueryResult, ServeError> {
+    ) -> Result<QueryResult, RequestError> {
         let context = &self.0.context;
         let here = self.if_servable(consistency, async {
             let read = target.clone().read_after_row_check(context).await;
@@ -124,7 +124,7 @@ impl Node {
     }
 
     /// Fails if this node must not answer from its own copy.
-    pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), Corruption> {
+    pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
         match self
             .0
             .context
@@ -137,8 +137,8 @@ impl Node {
         }
     }
 
-    pub(super) fn refusal_for(&self, corruption: &Damage) -> Corruption {
-        Corruption::Node(self.0.context.gate.with_node_id(corruption))
+    pub(super) fn refusal_for(&self, corruption: &Damage) -> RequestError {
+        RequestError::Corrupt(self.0.context.gate.with_node_id(corruption))
     }
 
     /// Runs a `read` of keys. It may find the corruption itself, so the node is asked afterwards, too.
@@ -146,11 +146,11 @@ impl Node {
         &self,
         consistency: Consistency,
         read: impl Future<Output = Result<T, RequestError>>,
-    ) -> Result<T, ServeError> {
+    ) -> Result<T, RequestError> {
         self.require_servable(consistency)?;
         let result = read.await;
         self.require_servable(consistency)?;
-        Ok(result?)
+        result
     }
 
     pub(super) fn storage_failed(&self, operation: Operation, error: StorageError) -> RequestError {

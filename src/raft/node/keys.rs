@@ -5,7 +5,7 @@ use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::corruption::actions::forwarded_read::ReadTarget;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
-use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester, ServeError};
+use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester};
 use crate::storage::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
@@ -45,15 +45,14 @@ impl Node {
         key: String,
         consistency: Consistency,
     ) -> Result<Option<String>, RequestError> {
-        let read = self.read_key(key, consistency).await;
-        Ok(read.map_err(ServeError::into_public)?.value)
+        Ok(self.read_key(key, consistency).await?.value)
     }
 
     pub(crate) async fn read_key(
         &self,
         key: String,
         consistency: Consistency,
-    ) -> Result<KeyAt, ServeError> {
+    ) -> Result<KeyAt, RequestError> {
         let read = self.0.reads.get(key.clone(), consistency);
         let target = ReadTarget::Key(key);
         let mut found = match self.if_servable(consistency, read).await {
@@ -77,15 +76,14 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<PairPage, RequestError> {
-        let read = self.read_page(range, consistency).await;
-        Ok(read.map_err(ServeError::into_public)?.page)
+        Ok(self.read_page(range, consistency).await?.page)
     }
 
     pub(crate) async fn read_page(
         &self,
         range: Range,
         consistency: Consistency,
-    ) -> Result<QueryResult, ServeError> {
+    ) -> Result<QueryResult, RequestError> {
         self.page_by(range, consistency, |machine, range| {
             machine.read(Query::Page(range))
         })
@@ -97,7 +95,7 @@ impl Node {
         &self,
         range: Range,
         consistency: Consistency,
-    ) -> Result<QueryResult, ServeError> {
+    ) -> Result<QueryResult, RequestError> {
         self.page_by(range, consistency, |machine, range| {
             machine.read_keys(range)
         })
@@ -110,7 +108,7 @@ impl Node {
         &self,
         prefix: String,
         consistency: Consistency,
-    ) -> Result<u64, ServeError> {
+    ) -> Result<u64, RequestError> {
         let mut range = Range {
             prefix,
             after: None,
@@ -133,7 +131,7 @@ impl Node {
         range: Range,
         consistency: Consistency,
         scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
-    ) -> Result<QueryResult, ServeError> {
+    ) -> Result<QueryResult, RequestError> {
         let target = ReadTarget::Page(range.clone());
         let read = Box::pin(async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {

@@ -57,10 +57,8 @@ use super::tasks::{
 };
 use super::timing::{LONG_HANG, TOO_SLOW};
 use super::types::to_log_id;
-use super::{
-    BackupFile, Consistency, Corruption, RecoveryRecord, RequestError, ServeError, SnapshotDone,
-};
-use crate::config::settings::Protection;
+use super::{BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
+use crate::config::values::Protection;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::net::certificate::TlsError;
@@ -102,8 +100,12 @@ impl Node {
         &self.0.client
     }
 
-    /// [`Self::start`] on the private options.
-    pub(crate) async fn start_with(
+    /// Opens the log, checks it against the state machine, and starts consensus.
+    /// A node that is its cluster's only voter leads when this returns.
+    ///
+    /// # Errors
+    /// When log, state machine and configuration do not match, or a file or the peer port fails.
+    pub async fn start_with(
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
         options: Options,
@@ -246,15 +248,11 @@ impl Node {
     ///
     /// # Errors
     /// When this node is not an active member, the state machine fails or the disk is full.
-    pub async fn backup(&self) -> Result<BackupFile, RequestError> {
-        self.make_backup().await.map_err(ServeError::into_public)
-    }
-
-    pub(crate) async fn make_backup(&self) -> Result<BackupFile, ServeError> {
+    pub(crate) async fn make_backup(&self) -> Result<BackupFile, RequestError> {
         // The data of a node that is not an active member may be empty or outdated. Refuse the
         // backup, because an operator would mistake it for the newest good one.
         if let Some(reason) = self.0.client.inactive_reason() {
-            return Err(RequestError::NoMember(reason).into());
+            return Err(RequestError::NoMember(reason));
         }
         self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
@@ -295,8 +293,7 @@ impl Node {
     /// When the disk hangs, the node cannot replicate, a read cannot be confirmed, or the leader has been
     /// unable to write for long.
     pub async fn ready(&self) -> Result<(), RequestError> {
-        self.require_servable(Consistency::Linearizable)
-            .map_err(Corruption::into_public)?;
+        self.require_servable(Consistency::Linearizable)?;
         let context = &self.0.context;
         let waits = *context.condition.waits.lock();
         // A leader would have given way to a better member, so a load balancer may have no other node.

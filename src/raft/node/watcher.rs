@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Node;
 use crate::raft::client::Confirmation;
 use crate::raft::store::watch_history::{HistoryFloor, WatchCursor};
-use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError, ServeError};
+use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
 
 /// "Nothing has changed" may be this much out of date.
 const MAX_LAG: Duration = Duration::from_secs(5);
@@ -41,15 +41,6 @@ impl Node {
     /// # Errors
     /// See [`WatchError`].
     pub async fn watch(&self, filter: KeyFilter, after: Option<u64>) -> Result<Watch, WatchError> {
-        let begun = self.begin_watch(filter, after).await;
-        begun.map_err(ServeError::into_public)
-    }
-
-    pub(crate) async fn begin_watch(
-        &self,
-        filter: KeyFilter,
-        after: Option<u64>,
-    ) -> Result<Watch, ServeError<WatchError>> {
         self.require_servable(Consistency::Linearizable)?;
         let history = Arc::clone(&self.0.context.history);
         let is_superseded = self.0.context.peers.local().cluster.is_superseded();
@@ -61,7 +52,7 @@ impl Node {
             history.backfill(&self.0.context.log).await;
         }
         if after > Some(last) {
-            return Err(ServeError::Other(WatchError::Ahead(last)));
+            return Err(WatchError::Ahead(last));
         }
         let (node, cursor) = (
             self.clone(),
@@ -86,20 +77,12 @@ impl Watch {
         &mut self,
         give_up: impl Future<Output = ()>,
     ) -> Result<ChangeBatch, WatchError> {
-        let next = self.next_batch(give_up).await;
-        next.map_err(ServeError::into_public)
-    }
-
-    pub(crate) async fn next_batch(
-        &mut self,
-        give_up: impl Future<Output = ()>,
-    ) -> Result<ChangeBatch, ServeError<WatchError>> {
         let corruption = &self.node.0.context.condition.corruption;
         tokio::select! {
             biased;
             corruption = corruption.until_reads_are_refused() => Err(self.node.refusal_for(&corruption).into()),
             next = self.cursor.next(give_up) => {
-                next.map_err(|HistoryFloor(floor)| ServeError::Other(WatchError::Gone(floor)))
+                next.map_err(|HistoryFloor(floor)| WatchError::Gone(floor))
             }
         }
     }

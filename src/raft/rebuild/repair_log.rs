@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::entry::{Entry, Payload};
 use crate::format::log_records::{ACCEPTED, IDENTITY, stored_index};
 use crate::format::raft_metadata::{LogId, Membership, StoredMembership};

@@ -14,9 +14,8 @@ use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
 use crate::raft::identity::predecessors::replaced_message;
-use crate::raft::network::handshake::introduction::{Introduction, introduced};
 use crate::raft::network::handshake::{
-    HandshakeError, HandshakeResult, read, read_introduced, rejected, sanitize, write,
+    HandshakeError, HandshakeResult, read, record_http_address, rejected, sanitize, write,
 };
 use crate::raft::network::transport::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
@@ -37,13 +36,13 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let local = peers.local();
-    let (hello, introduction): (Hello, Introduction) = read_introduced(stream).await?;
+    let hello: Hello = read(stream).await?;
     let verdict = match check_hello(&hello, peers, certificates) {
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::fence_if_listed(local, &hello).await;
             local.cluster.fenced().map_or(refusal, Verdict::Refused)
         }
-        Err(Verdict::Replaced(successor)) if !introduction.knows_replaced => {
+        Err(Verdict::Replaced(successor)) if !hello.knows_replaced => {
             Verdict::Barred(replaced_message(local.id(), &successor))
         }
         Err(refusal) => refusal,
@@ -60,9 +59,9 @@ where
         },
     };
     if matches!(verdict, Verdict::Accepted { .. }) && hello.purpose == Purpose::Requests {
-        introduction.record(local, hello.from);
+        record_http_address(local, hello.from, hello.http);
     }
-    write(stream, &introduced(local, &verdict)).await?;
+    write(stream, &verdict).await?;
     match verdict {
         Verdict::Accepted { protocol, .. } if hello.purpose == Purpose::Requests => {
             let process = hello.process;
@@ -71,7 +70,7 @@ where
                 HandshakeResult {
                     process,
                     protocol,
-                    introduction,
+                    barred: None,
                 },
             )))
         }
@@ -102,6 +101,8 @@ fn accepted(local: &LocalNode, common: Common) -> Verdict {
         cluster: common.cluster_id,
         agreed: common.is_cluster_id_final,
         history: local.history.clone(),
+        http: local.http.advertised(local.id()),
+        barred: local.cluster.fenced().map(|reason| sanitize(&reason)),
     }
 }
 
@@ -213,6 +214,7 @@ fn id_in_use_message(id: u64) -> String {
 }
 
 /// Returns the protocol that both nodes speak and the cluster that both belong to, or the refusal.
+#[allow(clippy::result_large_err)] // runs once for a connection
 fn check_hello(
     hello: &Hello,
     peers: &Peers,
@@ -329,6 +331,7 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
 /// both cases, the two memberships must list the same addresses for both nodes. Otherwise the nodes
 /// belong to different clusters, unless this node's configuration vouches for the other one. Returns
 /// the chosen id, and whether it is the agreed one.
+#[allow(clippy::result_large_err)] // runs once for a connection
 fn choose_cluster_id(
     hello: &Hello,
     peers: &Peers,

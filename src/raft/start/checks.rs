@@ -3,16 +3,16 @@
 
 use std::path::Path;
 
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages;
+use crate::migration::planner::messages::{self, ExplainedError};
 use crate::migration::planner::raft_log::log_consistency::LogAndState;
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::rules::members;
-use crate::migration::planner::start_problem::{LogMismatch, NodeFiles, StartProblem};
+use crate::migration::planner::start_problem::{NodeFiles, StartProblem};
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 
@@ -41,8 +41,8 @@ pub(super) fn files(log: &Path, backend_name: &str) -> NodeFiles {
 }
 
 /// Checks the members of the cluster that this node is to form.
-pub(super) fn check_initial(options: &Options) -> Result<(), StartError> {
-    members::check_initial(&configured(options)).map_err(|error| refusal(error, options))
+pub(super) fn check_initial(options: &Options, log: &Path) -> Result<(), StartError> {
+    members::check_initial(&configured(options)).map_err(|error| refusal(error, options, log))
 }
 
 /// Refuses data of another node. `membership` counts only if no identity is recorded.
@@ -53,7 +53,7 @@ pub(super) fn check_owner(
     log: &Path,
 ) -> Result<(), StartError> {
     let checked = members::check_owner(recorded, membership, options.id, log);
-    checked.map_err(|error| refusal(error, options))
+    checked.map_err(|error| refusal(error, options, log))
 }
 
 /// Checks that log and state machine belong together.
@@ -67,6 +67,7 @@ pub(super) fn check_together(
         Some(mismatch) => Err(refusal(
             StartProblem::LogMismatch(mismatch, files.clone()),
             options,
+            &files.log,
         )),
     }
 }
@@ -83,43 +84,8 @@ pub(super) fn orphan_reason(
     Some(messages::explain(error, &dir, &node).text)
 }
 
-/// Converts to the error type that releases have offered.
-fn refusal(error: StartProblem, options: &Options) -> StartError {
-    let node = configured(options);
-    match error {
-        StartProblem::OtherNode {
-            recorded,
-            cluster_id,
-            log,
-        } => StartError::OtherNode {
-            configured: node.id,
-            recorded,
-            cluster_id,
-            path: log,
-        },
-        StartProblem::NoMember { members, log } => StartError::NoMember {
-            configured: node.id,
-            members: messages::ids(&members),
-            path: log,
-        },
-        StartProblem::NotInitial => StartError::NotInitial {
-            configured: node.id,
-            members: messages::ids(node.members.keys()),
-        },
-        StartProblem::TooManyInitial => StartError::TooManyInitial {
-            found: node.members.len(),
-        },
-        StartProblem::LogMismatch(LogMismatch::OtherCluster { found, recorded }, files) => {
-            StartError::OtherCluster {
-                found,
-                recorded,
-                restore: messages::restore_command(&files, &node),
-                log: files.log,
-            }
-        }
-        StartProblem::LogMismatch(mismatch, files) => {
-            StartError::Inconsistent(messages::log_mismatch::explain(&mismatch, &files, &node))
-        }
-        other => StartError::raft(format!("{other:?}")),
-    }
+fn refusal(error: StartProblem, options: &Options, log: &Path) -> StartError {
+    let dir = DataDir::new(durable::parent(log));
+    let ExplainedError { text, exit, .. } = messages::explain(error, &dir, &configured(options));
+    StartError::Refused { text, exit }
 }

@@ -47,7 +47,7 @@ pub(crate) async fn form(
     if members.is_empty() {
         members.insert(options.id, options.peer_listen.to_string());
     }
-    checks::check_initial(options)?;
+    checks::check_initial(options, store.log.path())?;
     let first = Entry {
         log_id: LogId {
             term: 0,

@@ -3,8 +3,7 @@
 //!
 //! Each member asks all others, because any of them may be the one that an operator looks at, and
 //! because followers would otherwise find out only in an election that they cannot reach each other.
-//! A member that does not answer, as one of a release before 0.5.0, is left out. One before 0.7.0 is
-//! left out of the comparison of tokens.
+//! A member that does not answer is left out.
 
 mod differences;
 

@@ -13,7 +13,7 @@ use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::config::settings::DEFAULT_LOG_KEEP;
+use crate::config::values::DEFAULT_LOG_KEEP;
 use crate::format::advice::{NodeState, next_step};
 use crate::os::blocking_pool::blocking;
 use crate::raft::RequestError;

@@ -186,7 +186,7 @@ async fn a_node_in_memory_that_was_away_too_long_begins_with_its_snapshot_ever_a
     // Without the snapshot the node refuses to start on the rest of its log.
     let moved_away = dir.path().join("aside");
     std::fs::rename(dir.memory_snapshot(), &moved_away).unwrap();
-    let start = || async { Node::start(&dir, fresh(&dir, Memory), options.clone()).await };
+    let start = || async { Node::start_with(&dir, fresh(&dir, Memory), options.clone()).await };
     let Err(refused) = start().await else {
         panic!("it started")
     };
@@ -202,7 +202,7 @@ async fn a_node_in_memory_that_was_away_too_long_begins_with_its_snapshot_ever_a
         node.stop().await.unwrap();
     };
     std::fs::rename(dir.memory_snapshot(), dir.sqlite()).unwrap();
-    let on_sqlite = Node::start(&dir, fresh(&dir, Sqlite), options.clone()).await;
+    let on_sqlite = Node::start_with(&dir, fresh(&dir, Sqlite), options.clone()).await;
     holds(on_sqlite.unwrap()).await;
     std::fs::copy(dir.sqlite(), dir.memory_snapshot()).unwrap();
     holds(start().await.unwrap()).await;

@@ -6,7 +6,7 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;

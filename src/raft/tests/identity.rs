@@ -159,7 +159,7 @@ async fn a_node_that_was_alone_does_not_start_beside_the_cluster_that_the_others
     cluster.start_with_entries(3).await;
     cluster.id().await;
     let dir = DataDir::new(cluster.dirs[0].path());
-    let started = Node::start(&dir, fresh(&dir, Backend::Sqlite), cluster.options(1)).await;
+    let started = Node::start_with(&dir, fresh(&dir, Backend::Sqlite), cluster.options(1)).await;
     let Err(error) = started else {
         panic!("it started");
     };
@@ -178,13 +178,11 @@ async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next(
     let mut cluster = Cluster::new(&[Backend::Sqlite]);
     let dir = DataDir::new(cluster.dirs[0].path());
     let log = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
-    let alone = NodeOptions {
+    let alone = Options {
         members: BTreeMap::new(),
         ..cluster.options(1)
     };
-    form(&LogStore::new(log.clone(), 1), &alone.into())
-        .await
-        .unwrap();
+    form(&LogStore::new(log.clone(), 1), &alone).await.unwrap();
     log.close().unwrap();
     let mut ids = BTreeSet::new();
     for _ in 0..2 {

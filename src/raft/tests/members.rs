@@ -24,12 +24,12 @@ impl Cluster {
     pub(super) async fn start_alone(&mut self, id: u64, join: bool) {
         let at = usize::try_from(id).unwrap() - 1;
         let dir = DataDir::new(self.dirs[at].path());
-        let options = NodeOptions {
+        let options = Options {
             members: BTreeMap::new(),
             join,
             ..self.options(id)
         };
-        let started = Node::start(&dir, fresh(&dir, self.backends[at]), options).await;
+        let started = Node::start_with(&dir, fresh(&dir, self.backends[at]), options).await;
         self.running.insert(id, started.unwrap());
     }
 

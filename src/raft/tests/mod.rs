@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::consensus_suite::fresh;
-use super::{AppliedWrite, Consistency, Node, NodeOptions, RaftStatus, RequestError, Tcp};
-use crate::config::settings::PeerFiles;
-use crate::config::settings::{Backend, Protection, Secret};
+use super::{AppliedWrite, Consistency, Node, Options, RaftStatus, RequestError};
+use crate::config::values::PeerFiles;
+use crate::config::values::{Backend, Protection, Secret};
 use crate::format::entry::{Entry, Payload, Request};
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
@@ -105,35 +105,28 @@ impl Cluster {
         self
     }
 
-    fn options(&self, id: u64) -> NodeOptions {
+    fn options(&self, id: u64) -> Options {
         let mut members = self.addresses.clone();
         members.extend(self.detours.clone());
         let relays = self.relays.iter().filter(|((from, _), _)| *from == id);
         members.extend(relays.map(|((_, to), relay)| (*to, relay.clone())));
-        NodeOptions {
-            id,
+        Options {
             members,
-            join: false,
-            peer_listen: self.addresses[&id].parse::<SocketAddr>().unwrap(),
             protection: Some(match &self.tls {
                 Some(tls) => Protection::Certificates(files_of(tls, id)),
                 None => secret(SECRET),
             }),
             election_timeout: self.election_timeout,
-            heartbeat: Duration::from_millis(50),
-            compare: Duration::ZERO,
             log_keep: self.log_keep,
-            readers: 4,
-            transport: Arc::new(Tcp),
-            lock_report: super::LockReport::default(),
-            disk: None,
+            ..Options::new(id, self.addresses[&id].parse().unwrap())
         }
     }
 
     async fn start(&mut self, id: u64) {
         let at = usize::try_from(id).unwrap() - 1;
         let dir = DataDir::new(self.dirs[at].path());
-        let started = Node::start(&dir, fresh(&dir, self.backends[at]), self.options(id)).await;
+        let started =
+            Node::start_with(&dir, fresh(&dir, self.backends[at]), self.options(id)).await;
         self.running.insert(id, started.unwrap());
     }
 

@@ -212,12 +212,12 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_fenced() {
             .unwrap();
     }
     set(cluster.node(twice), "key", "new").await.unwrap();
-    let options = NodeOptions {
+    let options = Options {
         peer_listen: addresses(1)[&1].parse().unwrap(),
         ..cluster.options(twice)
     };
     let dir = DataDir::new(copy.path());
-    let second = Node::start(&dir, fresh(&dir, Backend::Sqlite), options)
+    let second = Node::start_with(&dir, fresh(&dir, Backend::Sqlite), options)
         .await
         .unwrap();
     eventually("word to the copy", || second.status().barred).await;
@@ -273,11 +273,11 @@ async fn a_new_node_with_an_id_that_is_in_use_is_advised_to_take_another() {
     cluster.until_all_have_met().await;
     let empty = quick_dir();
     let dir = DataDir::new(empty.path());
-    let options = NodeOptions {
+    let options = Options {
         peer_listen: addresses(1)[&1].parse().unwrap(),
         ..cluster.options(2)
     };
-    let second = Node::start(&dir, fresh(&dir, Backend::Sqlite), options)
+    let second = Node::start_with(&dir, fresh(&dir, Backend::Sqlite), options)
         .await
         .unwrap();
     let reason = eventually("word to the second", || second.status().barred).await;

@@ -2,7 +2,7 @@
 //! advice may lose the writes since it began, or leave the node down.
 
 use crate::config::sections::Sections;
-use crate::config::settings::{Backend, MigrationMode};
+use crate::config::values::{Backend, MigrationMode};
 use crate::format::sqlite::OpenError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;

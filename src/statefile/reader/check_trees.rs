@@ -41,7 +41,7 @@ pub(super) enum LeafCheck {
 
 /// Which of the two commits in the header of a redb file is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum CommitChoice {
+pub enum CommitChoice {
     /// The newer one. If that is torn, the file is refused.
     #[default]
     Last,

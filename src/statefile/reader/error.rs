@@ -170,9 +170,6 @@ pub enum SourceError {
 /// in key order.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
-    /// Never reported: a file that was not closed is sorted, too. It stays for code that names it.
-    #[error("it was not closed, and redb has to recover it")]
-    NotClosed,
     /// A row is too large: sorting must hold a whole redb leaf, or a whole SQLite row, in memory.
     #[error("it has a row of more than {} MiB", LONGEST_LEAF_BYTES >> 20)]
     LongRow,

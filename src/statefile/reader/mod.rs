@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(crate) use self::check_trees::CommitChoice;
+pub use self::check_trees::CommitChoice;
 use self::check_trees::{LeafCheck, Trees};
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};

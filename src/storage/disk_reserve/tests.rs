@@ -131,8 +131,9 @@ fn a_follower_takes_writes_of_any_size_until_only_the_space_for_deletes_is_left(
 #[test]
 fn a_directory_that_cannot_be_asked_is_not_called_full() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(Space::watch(dir.path()).unwrap().free().is_some());
-    let missing = Space::watch(&dir.path().join("none")).unwrap();
+    let watch = |dir: &Path| Space::watch_with(dir, Box::new(Pages::default));
+    assert!(watch(dir.path()).unwrap().free().is_some());
+    let missing = watch(&dir.path().join("none")).unwrap();
     assert_eq!(missing.check(), Ok(()));
     assert_eq!(missing.claim(&[put(1)]).unwrap().writes, 1);
 }

@@ -56,7 +56,7 @@ pub struct LiveEngine {
     switched: Arc<OnceLock<Arc<dyn StateMachine>>>,
     source_bytes: u64,
     /// The commit of the source that is served, and so must be copied.
-    pub(crate) source_commit: CommitChoice,
+    pub source_commit: CommitChoice,
     pool_size: u32,
 }
 
@@ -212,6 +212,10 @@ impl StateMachine for LiveEngine {
 
     fn is_migrating(&self) -> bool {
         self.switched.get().is_none()
+    }
+
+    fn relies_on_log(&self) -> bool {
+        self.is_migrating()
     }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {

@@ -33,7 +33,8 @@ pub(super) fn serve_live(
             stop: &control.stop,
             progress: &|_| {},
         };
-        backend.switch_to(&live::convert(&locked, &options, &control).unwrap(), how)
+        let copy = live::convert_at(&locked, &options, backend.source_commit, &control);
+        backend.switch_to(&copy.unwrap(), how)
     })
 }
 

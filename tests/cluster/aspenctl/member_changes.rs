@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use common::client::{put, send_request, until, value};
 use common::fixture::{Scratch, scratch};
-use common::node::{Launch, Node, bare_node, own_network, request};
+use common::node::{Launch, Node, bare_node, own_network};
 use common::paths::ctl_program;
 
 use super::retry::until_printed;
@@ -252,24 +252,4 @@ fn two_members_that_have_swapped_their_addresses_are_corrected_in_any_order() {
     printed(&machines.add(3, 2), 0);
     until_printed(|| machines.ctl(1, &["status"]), 0, "");
     assert_eq!(value(machines.api(2), "key").unwrap(), "kept");
-}
-
-#[test(slow)]
-fn the_members_have_the_fields_of_the_first_release_unless_the_client_would_fail_on_them() {
-    let machines = Machines::new();
-    let _node = machines.start(1, 1);
-    let api = machines.api(1);
-    let members = send_request(api, "GET", "/admin/members", None).json();
-    let member = &members["members"][0];
-    assert_eq!(member["peer"], machines.peer(1));
-    assert_eq!(member["role"], "voter");
-    assert_eq!(member["silent_ms"], 0);
-    let description = send_request(api, "GET", "/openapi.json", None).json();
-    for field in ["peer", "role", "silent_ms"] {
-        let described = &description["components"]["schemas"]["Member"]["properties"][field];
-        assert_eq!(described["deprecated"], true, "{described}");
-    }
-    let old = [("Host", "localhost"), ("User-Agent", "aspenctl/0.2.0")];
-    let members = request(api, "GET", "/admin/members", &old).json();
-    assert!(members["members"][0].get("peer").is_none(), "{members}");
 }

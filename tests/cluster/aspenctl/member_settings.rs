@@ -6,7 +6,6 @@ use common::client::{eventually, put};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{node_on, request};
-use common::previous_release::node_of_release;
 
 use super::retry::until_printed;
 use super::{ctl, offline, printed, text};
@@ -145,25 +144,6 @@ fn a_member_with_a_revoked_token_is_named_and_once_removed_is_not_added_again() 
     reload_with(&mut cluster, 3, rotated);
     printed(&run(&cluster, &add), 0);
     until_printed(|| run(&cluster, &["status"]), 0, "");
-}
-
-#[test(slow)]
-fn tokens_are_compared_beside_a_member_that_does_not_compare_them() {
-    let Some(previous) = node_of_release("0.6.0") else {
-        return;
-    };
-    let mut cluster = Cluster::new(&["sqlite"; 3]);
-    cluster.settings[1] = admin_and_app();
-    cluster.start(1);
-    cluster.start(2);
-    cluster.program = previous;
-    cluster.start(3);
-    let status = |cluster: &Cluster| ctl_as(ADMIN_TOKEN, cluster, &[1], &["status"]);
-    reload_with(&mut cluster, 2, admin_and_app().replace("app-", "new-"));
-    until_printed(|| status(&cluster), 1, "another token for http.clients.app");
-    assert!(!text(&status(&cluster)).contains("node 3 differs"));
-    reload_with(&mut cluster, 2, admin_and_app());
-    until_printed(|| status(&cluster), 0, "");
 }
 
 #[test(slow)]

@@ -7,10 +7,10 @@ use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::listing;
 use common::node::reserved_address;
-use common::paths::{ctl_program, repository};
+use common::paths::ctl_program;
 
 use super::retry::{run_rolling, until_printed};
-use super::{ctl, offline, printed, ready_cluster, run_with_input, start_ready, text};
+use super::{ctl, offline, printed, ready_cluster, text};
 
 #[test(slow)]
 fn endpoints_of_different_clusters_are_an_error_for_every_command() {
@@ -85,45 +85,5 @@ fn maintenance_and_comparisons_cover_every_endpoint_or_fail() {
         assert_eq!(report.matches("http://").count(), 3, "{report}");
         let partly = || ctl(&cluster, &[1, 2, 3], &[&down, command], "");
         until_printed(partly, 69, &url);
-    }
-}
-
-#[test(slow)]
-fn the_program_of_the_first_release_restarts_the_named_nodes_with_its_token_and_exit_codes() {
-    let mut cluster = Cluster::new(&["sqlite"; 3]);
-    cluster.environment = vec![
-        ("ASPEN_HTTP__ADMIN_TOKEN", "the-token-of-admins".to_owned()),
-        ("ASPEN_HTTP__OPEN_KEYS", "true".to_owned()),
-    ];
-    let cluster = start_ready(cluster);
-    let url = format!("http://{}", cluster.address(cluster.followers()[0]));
-    let programs = std::path::Path::new(ctl_program()).parent().unwrap();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
-    let run = |token: &str, arguments: &[&str]| {
-        let mut command = Command::new(repository().join("packaging/aspen-rolling-restart"));
-        command.env("PATH", &path).env("ASPEN_ADMIN_TOKEN", token);
-        run_with_input(command.args(arguments), "")
-    };
-    let admin = |arguments: &[&str]| run("the-token-of-admins", arguments);
-    let dry = ["--dry-run", "--restart", "echo {host}", "--", &url];
-    let report = until_printed(|| admin(&dry), 0, "");
-    assert_eq!(report.matches("would run: echo 127.").count(), 1);
-    assert!(!report.contains("All nodes"), "{report}");
-    printed(&run("", &dry), 69);
-    let failing = ["--timeout", "60", "--restart", "false", &url];
-    until_printed(|| admin(&failing), 75, "done so far: none");
-    let down = format!("http://{}", reserved_address());
-    printed(&admin(&["--dry-run", &down]), 69);
-    assert!(printed(&admin(&["--help"]), 0).contains("--token-file"));
-    for wrong in [
-        &["--dry-run"][..],
-        &[&url],
-        &["--dry-run", "ftp://a"],
-        &["--dry-run", "--timeout", "soon", &url],
-        &["--dry-run", "--token-file", "/nonexistent", &url],
-        &["--frobnicate", &url],
-        &["--restart"],
-    ] {
-        printed(&admin(wrong), 64);
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 use aspen::format::compatibility;
-use aspen::format::peer::{Hello, Process, Purpose, Verdict};
+use aspen::format::wire::peer::{Hello, Process, Purpose, Verdict};
 
 /// The first message of node `from` of `cluster` to node `to`, with a new incarnation.
 pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
@@ -25,6 +25,8 @@ pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
         feature_level: 0,
         admitted: false,
         history: Vec::new(),
+        http: None,
+        knows_replaced: false,
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use aspen::config::settings::{Backend, BackupKind};
+use aspen::config::values::{Backend, BackupKind};
 use aspen::migration::progress::{MigrationEvent, Phase};
 
 use super::concurrent_changes::start_while;

@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use aspen::config::settings::{Backend, BackupKind};
+use aspen::config::values::{Backend, BackupKind};
 
 use super::on_disk::start_watched;
 use super::{R, S};

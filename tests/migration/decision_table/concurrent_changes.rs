@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use aspen::config::settings::{Backend, BackupKind};
+use aspen::config::values::{Backend, BackupKind};
 use aspen::exit::Exit;
 use aspen::migration::progress::{MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationError, Prepared};

@@ -8,11 +8,11 @@ mod on_disk;
 
 use std::path::PathBuf;
 
-use aspen::config::settings::Backend;
+use aspen::config::values::Backend;
 use aspen::format::Kind;
 use aspen::migration::history::Record;
-use aspen::migration::inspect::{Inventory, RedbFile, SqliteFile};
-use aspen::migration::plan::{Decision, StartRefusal, decide};
+use aspen::migration::planner::decide::inspect::{Inventory, RedbFile, SqliteFile};
+use aspen::migration::planner::decide::table::{Decision, StartRefusal, decide};
 use aspen::statefile::reader::Identity;
 use proptest::prelude::*;
 

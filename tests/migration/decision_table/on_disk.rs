@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::config::settings::{Backend, BackupKind, Verify};
+use aspen::config::values::{Backend, BackupKind, Verify};
 use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;

@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use common::client::{put, send_request};
 use common::ctl_at;
 use common::fixture::scratch;
-use common::node::{bare_node_of, get, node_on};
-use common::previous_release::node_of_release;
+use common::node::{get, node_on};
 use common::seed::one_of;
 use serde_json::json;
 
@@ -59,15 +58,4 @@ fn keys_are_listed_and_counted_across_pages_without_a_value() {
         assert_eq!(in_status("/status"), None);
         assert_eq!(get(address, "/status?unknown").status, 200);
     }
-}
-
-#[test(slow)]
-fn aspenctl_lists_and_counts_the_keys_of_a_release_that_lists_only_pairs() {
-    let Some(previous) = node_of_release("0.6.0") else {
-        return;
-    };
-    let dir = scratch();
-    let launch = bare_node_of(&previous).env("ASPEN_DATA_DIR", dir.join("data"));
-    let mut node = launch.env("ASPEN_HTTP_ADDR", "127.0.0.1:0").start();
-    fill_and_list(node.ready(), 2);
 }

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use aspen::config::keys_and_defaults::KEYS;
 use aspen::config::rewrite::{Migrated, RewriteOutcome, record_migration};
-use aspen::config::settings::Backend;
-use aspen::config::{Loaded, Overrides, load};
+use aspen::config::values::Backend;
+use aspen::config::{LoadedConfig, Overrides, load};
 
 const TEMPLATE: &str = include_str!("../../../packaging/config.toml");
 
-fn load_file(path: &Path) -> Loaded {
+fn load_file(path: &Path) -> LoadedConfig {
     load(&Overrides::default(), [], path).unwrap()
 }
 
@@ -25,7 +25,7 @@ fn write_config(text: &str) -> (tempfile::TempDir, PathBuf) {
 const PLACEHOLDER: &str = " = \"(what `openssl rand -hex 24` prints)\"";
 
 #[track_caller]
-fn assert_from_file(loaded: &Loaded, key: &str) {
+fn assert_from_file(loaded: &LoadedConfig, key: &str) {
     let origin = loaded.origin(key);
     assert!(origin.starts_with("file "), "{key}: {origin}");
 }
@@ -56,6 +56,7 @@ fn the_commented_out_values_in_the_template_are_the_defaults() {
     let (_dir, path) = write_config(&uncommented());
     let shown = load_file(&path);
     let mut expected = load_file(Path::new("/nowhere")).settings;
+    expected.raft.scrub_seconds = Some(expected.raft.compare.as_secs());
     // These show what packages use, and examples.
     expected.http.tls_certificate = Some("/etc/aspen-tls/tls.crt".into());
     expected.http.tls_key = Some("/etc/aspen-tls/tls.key".into());

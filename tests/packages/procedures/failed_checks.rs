@@ -1,12 +1,9 @@
 //! When the members cannot be used, the commands name the real cause.
 
-use common::previous_release::node_of_release;
-use std::path::Path;
-
 use common::rig::Machine;
 use common::{faketime_library, has};
 
-use super::clusters::{VIA, members, on_machines, run};
+use super::clusters::{members, on_machines, run};
 use super::credentials::let_expire_in;
 use super::legacy_node::refused;
 
@@ -57,49 +54,6 @@ fn a_port_behind_a_firewall_is_named() {
         second.wait_until("grep -q '^exit' /root/printed");
         assert!(run(second, "cat printed").ends_with("exit 0"));
         assert_eq!(members(first).len(), 2);
-    });
-}
-
-/// Either machine has `aspenctl` of the release of `previous_node`. No node is stopped.
-fn refuse_other_release(first: &Machine, second: &Machine, previous_node: &Path) {
-    let process = || first.ok("systemctl show -P MainPID aspen-node");
-    let before = process();
-    let previous = std::fs::read(previous_node.with_file_name("aspenctl")).unwrap();
-    for (machine, path) in [
-        (first, "/root/previous"),
-        (second, "/usr/local/bin/aspenctl"),
-    ] {
-        machine.write(path, &previous);
-        machine.ok(&format!("chmod 755 {path}"));
-    }
-    let rollback = "rollback --cluster /root/cluster.toml";
-    let cause = "node 2 on 10.0.0.2: its aspenctl is of an earlier release";
-    for (command, code) in [
-        ("join /root/cluster.toml", 78),
-        ("rotate secret", 78),
-        (rollback, 66),
-    ] {
-        assert_refused(first, &format!("aspenctl {command} {VIA}"), code, cause);
-    }
-    second.ok("rm /usr/local/bin/aspenctl");
-    assert_refused(
-        first,
-        &format!("/root/previous {rollback} {VIA}"),
-        78,
-        "of release 0.5.0",
-    );
-    assert_eq!(process(), before);
-}
-
-#[test]
-fn a_member_with_aspenctl_of_release_0_5_0_is_named() {
-    let Some(previous) = node_of_release("0.5.0") else {
-        return;
-    };
-    on_machines(2, |machines| {
-        found(&machines[0], &machines[1]);
-        run(&machines[1], JOIN);
-        refuse_other_release(&machines[0], &machines[1], &previous);
     });
 }
 

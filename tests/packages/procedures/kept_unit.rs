@@ -1,7 +1,5 @@
 //! The life of a node that `upgrade --keep-unit` has left in its own unit.
 
-use common::previous_release::node_of_release;
-
 use super::failures::fail_at;
 use super::interruptions::{interrupt, reset, steps_of};
 use super::legacy_node::{self, UNITS, refused};
@@ -86,12 +84,8 @@ fn status_leads_to_a_node_behind_a_wrapper() {
     });
 }
 
-/// Release 0.6.0 knows no kept units, so its rollback would leave the drop-in behind.
 #[test]
-fn an_instance_is_backed_up_and_the_previous_release_leaves_it_alone() {
-    let Some(previous) = node_of_release("0.6.0") else {
-        return;
-    };
+fn an_instance_is_backed_up() {
     on_host(|host| {
         let mut node = node_in(host, "/srv/kv", "", "--data-dir /srv/kv");
         host.ok(&format!(
@@ -103,17 +97,6 @@ fn an_instance_is_backed_up_and_the_previous_release_leaves_it_alone() {
         node.ctl(KEEP);
         host.ok("systemctl start aspen-backup; ls /var/backups/aspen/*.db");
         assert_eq!(host.property("aspen-backup@a", "Result"), "success");
-
-        host.write(
-            "/root/previous",
-            std::fs::read(previous.with_file_name("aspenctl")).unwrap(),
-        );
-        let printed = refused(
-            host,
-            "chmod +x /root/previous; /root/previous rollback --yes",
-            65,
-        );
-        assert!(printed.contains("later release"), "{printed}");
         node.assert_upgraded();
     });
 }

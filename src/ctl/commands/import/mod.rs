@@ -29,12 +29,12 @@ use self::decode::{Decoded, RowDecoder};
 use self::rows::{ImportFormat, RowsError};
 use self::survey::RowSurvey;
 use self::writer::SortingWriter;
-use crate::config::visible_path;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
+use crate::input::path::visible_path;
 use crate::input::standard_stream;
 
 /// A pipe with less than this needs no temporary file.

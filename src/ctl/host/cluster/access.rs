@@ -11,7 +11,7 @@ use serde_json::json;
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::compare_members::compare;
 use crate::ctl::connection::client::{Client, HttpRequest, STATUS, request_in_parallel};

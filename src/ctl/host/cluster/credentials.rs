@@ -11,7 +11,7 @@ use super::history::Subject;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::config::sections::Sections;
-use crate::config::settings::{Protection, Secret};
+use crate::config::values::{Protection, Secret};
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::MAX_TEXT_BYTES;

@@ -13,8 +13,8 @@ use super::survey::line_of;
 use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
-use crate::config::{DEFAULT_FILE, LoadedConfig, visible_path};
+use crate::config::values::Secret;
+use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
@@ -24,6 +24,7 @@ use crate::ctl::host::service::{PackagedService, environment};
 use crate::ctl::output;
 use crate::fs::names::with_suffix;
 use crate::fs::{durable, shell_quote};
+use crate::input::path::visible_path;
 use crate::input::{address, standard_stream, words};
 
 const PEER_PORT: u16 = 7000;

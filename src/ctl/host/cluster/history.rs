@@ -21,7 +21,7 @@ use ring::digest::{SHA256, digest};
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::host::refusal::Refusal;
 
 /// Enough that two values never have the same fingerprint by chance.

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::host_of;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::connection::client::request_in_parallel;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::refusal::Refusal;

@@ -88,7 +88,7 @@ pub(super) fn read(
             != credential.of_settings(&loaded.settings)
         {
             credential.require_no_variable(&own.launch, &unit)?;
-            needs_restart |= !own.can_reload_credentials();
+            needs_restart |= own.status().is_none();
         }
     }
     Ok(MemberConfig {

@@ -69,9 +69,7 @@ pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> 
             .problems
             .extend(problem.map(|problem| (line, problem)));
         if let Some(Ok(status)) = response_of(line) {
-            let has_second = |credential: &Credential| {
-                has_setting(status, credential.second_key()) == Some(true)
-            };
+            let has_second = |credential: &Credential| has_setting(status, credential.second_key());
             results
                 .rotating
                 .extend(Credential::ALL.into_iter().filter(has_second));
@@ -99,9 +97,8 @@ fn has_names_of_file(file: &ClusterFile, line: u64) -> Option<bool> {
     ))
 }
 
-/// `None` for a node of release 0.5.0, which does not say.
-fn has_setting(status: &Status, key: &str) -> Option<bool> {
-    Some(status.token_settings.as_ref()?.iter().any(|set| set == key))
+fn has_setting(status: &Status, key: &str) -> bool {
+    status.token_settings.iter().flatten().any(|set| set == key)
 }
 
 fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem {
@@ -146,12 +143,12 @@ fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<P
         for key in [credential.key(), credential.second_key()] {
             let is_second = key == credential.second_key();
             match (in_file.get(key), has_setting(status, key)) {
-                (None, Some(true)) => {
+                (None, true) => {
                     return rejects(format!("it has an {key}, which the file lacks"));
                 }
-                (Some(_), Some(false)) if !is_second => return rejects(format!("it has no {key}")),
-                (None, _) | (Some(_), Some(false)) => {}
-                (token @ Some(_), _) => {
+                (Some(_), false) if !is_second => return rejects(format!("it has no {key}")),
+                (_, false) => {}
+                (token @ Some(_), true) => {
                     if !accepts_token(&access.client_with(token)?)? {
                         return rejects(format!("it answers 401 to the file's {key}"));
                     }

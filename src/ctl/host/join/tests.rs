@@ -8,7 +8,7 @@ use super::decision::{JoinAction, JoinDecision};
 use super::facts::{JoinFacts, JoinRequest, NodeState, OwnData};
 use super::probe::{ProbeResults, Problem};
 use crate::config::known_members::KnownMembers;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::host::cluster::history::{self, MemberHistory, Subject};
 use crate::ctl::host::cluster::survey::{Corrections, RunningCluster};
 use crate::ctl::host::plan::Plan;

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{FactSheet, Plan};
 use crate::config::sections::Sections;
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::start::{Space, StartFacts};
 use crate::ctl::host::refusal::Refusal;

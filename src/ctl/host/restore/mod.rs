@@ -32,7 +32,7 @@ use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
 use crate::config::sections::Sections;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::ctl::commands::restore::{RestoreOptions, join_command, replaced_data};
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, STATUS, request_in_parallel};

@@ -17,7 +17,6 @@ use serde_json::json;
 use self::facts::RollbackFacts;
 pub(super) use self::facts::legacy_limits;
 use self::remote::RollbackPart;
-use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::remote::parse_template;
@@ -30,6 +29,7 @@ use crate::ctl::host::steps::{DataStep, Step};
 use crate::ctl::host::systemd::systemctl;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
+use crate::input::path::visible_path;
 use crate::migration::planner::standalone;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
@@ -53,9 +53,6 @@ pub(crate) struct RollbackOptions {
     /// The part that --via has this member do
     #[arg(long, hide = true)]
     part: Option<RollbackPart>,
-    /// --via of release 0.5.0 sends this, and is told to upgrade
-    #[arg(long, hide = true, value_parser = ["check", "stop", "convert", "send", "receive", "finish"])]
-    stage: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -64,9 +61,6 @@ pub(crate) struct RollbackOptions {
 pub(super) type PlanUndo = fn(&String) -> Result<Vec<Step>, CtlError>;
 
 pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Result<bool, CtlError> {
-    if options.stage.is_some() {
-        return Err(Refusal::EarlierController.into());
-    }
     if let Some(template) = &options.via {
         return remote::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }

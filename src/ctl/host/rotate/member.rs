@@ -2,7 +2,7 @@
 
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::{file, history};
@@ -36,13 +36,6 @@ impl RotatingMember {
             .into());
         };
         let settings = loaded.settings.clone();
-        if !own.can_reload_credentials() {
-            return Err(refuse(format!(
-                "{unit} still runs release {}. Restart it",
-                status.version
-            ))
-            .into());
-        }
         if !status.is_member() {
             return Err(refuse(format!(
                 "{unit} is no member of its cluster. Run the command on one"

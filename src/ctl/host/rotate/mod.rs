@@ -27,7 +27,7 @@ use super::plan::{FactSheet, Plan};
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::setup::own_service::OwnService;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::fs::shell_quote;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::history::fingerprint;
 use crate::ctl::host::refusal::Refusal;

@@ -185,12 +185,6 @@ impl OwnService {
             .ok()
     }
 
-    /// Whether its node runs, and is of release 0.6.0 or later. Earlier ones read credentials only at a start.
-    pub(in crate::ctl::host) fn can_reload_credentials(&self) -> bool {
-        self.status()
-            .is_some_and(|status| status.token_settings.is_some())
-    }
-
     /// Has the steps so far reversed if one fails, unless the node was down before them.
     pub(in crate::ctl::host) fn undo_steps_so_far(&self, plan: &mut Plan) {
         if self.is_up && !self.is_guarded {

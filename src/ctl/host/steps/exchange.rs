@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::transfer::{self, StoppedMember};
 use super::{FileStep, legacy_files};
 use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Protection;
+use crate::config::values::Protection;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{self, Credential};
 use crate::ctl::host::cluster::listen_address;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::running::POLL_INTERVAL;
 use crate::config::LoadedConfig;
 use crate::config::sections::Sections;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::endpoints::local_address;

@@ -53,10 +53,10 @@ use super::steps::Step;
 use super::systemd::UnitFacts;
 use super::upgrade_record::UpgradeRecord;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::fs::names::DataDir;
+use crate::input::path::visible_path;
 
 /// Options of `aspenctl upgrade`.
 #[derive(Args, Debug)]

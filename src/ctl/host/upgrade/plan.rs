@@ -16,7 +16,7 @@ use super::config::ConfigOrigin;
 use super::facts::{NETWORK, UpgradeFacts};
 use super::member;
 use super::stage::UpgradeStage;
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::kept_name;

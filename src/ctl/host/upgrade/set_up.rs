@@ -7,8 +7,8 @@ use nix::unistd::User;
 use procfs::process::Process;
 
 use super::directives;
-use crate::config::settings::Backend;
 use crate::config::translate::Translation;
+use crate::config::values::Backend;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::read_text;

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::to_sqlite;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::config::{rewrite, translate};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::refusal::Refusal;

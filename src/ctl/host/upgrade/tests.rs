@@ -5,7 +5,7 @@ use super::config::{ConfigOrigin, ServiceConfig};
 use super::facts::{LegacyTemplate, NETWORK, UpgradeFacts};
 use super::stage::UpgradeStage;
 use super::to_sqlite::{self, RedbNodeFacts};
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::start::StartFacts;

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::sections::Sections;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::FoundNode;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The members of the cluster.
@@ -13,7 +13,6 @@ pub struct Members {
     #[schema(required)]
     pub leader: Option<u64>,
     /// In the order of their ids.
-    #[serde(deserialize_with = "of_any_release")]
     pub members: Vec<Member>,
 }
 
@@ -50,16 +49,12 @@ pub struct Member {
     /// Its `node.id`.
     pub id: u64,
     /// Address for other nodes.
-    #[serde(default)]
-    #[schema(required)]
     pub address: String,
     /// Address for clients: from `cluster.initial_members` of this node, else as the member has
     /// told it. Null if it is not known, or only the member's own machine can reach it.
     #[schema(required)]
     pub(crate) http: Option<String>,
     /// Whether it votes; a learner does not.
-    #[serde(default)]
-    #[schema(required)]
     pub voter: bool,
     /// Replication lag: number of entries in the leader's Raft log that this member does not have
     /// yet.
@@ -86,18 +81,6 @@ pub struct Member {
     /// Only in `/admin/members`, and only while the member migrates its data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) migrating: Option<Migrating>,
-    /// Only in `/admin/members`. Use `address`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(deprecated, nullable = false)]
-    pub(crate) peer: Option<String>,
-    /// Only in `/admin/members`: `voter` or `learner`. Use `voter`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(deprecated, nullable = false)]
-    pub(crate) role: Option<String>,
-    /// Only in `/admin/members`. Use `last_heard_ms`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(deprecated, value_type = Option<u64>)]
-    pub(crate) silent_ms: Option<Option<u64>>,
 }
 
 /// The progress of a member's migration.
@@ -113,40 +96,5 @@ impl Member {
     /// `voter` or `learner`, as in `membership` of the member's own `/status`.
     pub(crate) fn membership(&self) -> &'static str {
         if self.voter { "voter" } else { "learner" }
-    }
-
-    /// Repeats three fields under the names that release 0.1.0 gave them.
-    pub(crate) fn add_deprecated_fields(&mut self) {
-        self.peer = Some(self.address.clone());
-        self.role = Some(self.membership().to_owned());
-        self.silent_ms = Some(self.last_heard_ms);
-    }
-}
-
-/// Reads members, and moves the deprecated fields to their successors: release 0.1.0 sends only
-/// the former.
-fn of_any_release<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Member>, D::Error> {
-    let mut members = Vec::<Member>::deserialize(from)?;
-    for member in &mut members {
-        if let Some(peer) = member.peer.take() {
-            member.address = peer;
-            member.voter = member.role.take().is_some_and(|role| role == "voter");
-            member.last_heard_ms = member.silent_ms.take().flatten();
-        }
-    }
-    Ok(members)
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_member_in_the_format_of_release_0_1_0_is_parsed() {
-        let old = r#"{"members":[{"id":3,"peer":"h:1","role":"voter","lag":1,"silent_ms":7}]}"#;
-        let member = &serde_json::from_str::<Members>(old).unwrap().members[0];
-        assert_eq!((&*member.address, member.last_heard_ms), ("h:1", Some(7)));
-        assert_eq!(member.membership(), "voter");
     }
 }

@@ -36,6 +36,8 @@ fn the_encoding_of_hello_is_the_same_in_every_version() {
         feature_level: 1,
         admitted: true,
         history: vec![6, 7],
+        http: None,
+        knows_replaced: false,
     };
     assert_eq!(serde_json::to_string(&hello).unwrap(), HELLO);
     let later = HELLO.replace(
@@ -302,6 +304,8 @@ fn the_encoding_of_every_message_is_stable() {
             cluster: "c".into(),
             agreed: true,
             history: vec![6],
+            http: None,
+            barred: None,
         },
         Verdict::Barred("d".into()),
         Verdict::Migrating(MigrationProgress {

@@ -20,7 +20,8 @@ const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 /// Serves `stream` with `router` and a node's limits.
 async fn serve(stream: DuplexStream, router: Router, turns: Turns) {
     let settings = r#"{"listen": "127.0.0.1:0", "insecure": false, "max_connections": 1}"#;
-    let (access, _) = ListenerAccess::new(&serde_json::from_str(settings).unwrap()).unwrap();
+    let (access, _) =
+        ListenerAccess::from_section(&serde_json::from_str(settings).unwrap()).unwrap();
     let guard = RequestGuard::new("127.0.0.1:0".parse().unwrap(), access);
     let timeouts = Timeouts::default();
     let guard = Arc::new(guard);

@@ -1,7 +1,7 @@
 //! `/admin/members`: the members of the cluster.
 
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 
 use crate::format::wire::api::{requests, responses};
@@ -13,21 +13,10 @@ use crate::http::routes::openapi::{CommonErrors, RemoveMemberErrors, SetMemberEr
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
-async fn members_response(
-    app: &AppState,
-    node: Node,
-    mut members: Members,
-    request: &HeaderMap,
-) -> Response {
-    // That release reads the deprecated fields as aliases, and fails if it finds both names.
-    let client = request.get(header::USER_AGENT);
-    let is_confused = client.is_some_and(|client| client.as_bytes().starts_with(b"aspenctl/0.2."));
+async fn members_response(app: &AppState, node: Node, mut members: Members) -> Response {
     let mut reports = node.reports(&members).await;
     for member in &mut members.members {
         member.http = app.address(&node, member);
-        if !is_confused {
-            member.add_deprecated_fields();
-        }
         match reports.remove(&member.id) {
             Some(MemberReport::Runs(report)) => member.condition = Some(condition(report)),
             Some(MemberReport::Migrates(progress)) => member.migrating = Some(migrating(progress)),
@@ -57,13 +46,10 @@ fn migrating(progress: MigrationProgress) -> responses::Migrating {
 /// Lists the members and their state.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
     responses((status = 200, description = "The members", body = responses::Members), CommonErrors))]
-pub(crate) async fn list(
-    State(app): State<AppState>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(app): State<AppState>) -> Result<Response, ApiError> {
     let node = app.node()?;
     let members = node.members().await?;
-    Ok(members_response(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members).await)
 }
 
 /// Adds a node, makes a learner a voter, or changes an address. A repeated request
@@ -76,12 +62,11 @@ pub(crate) async fn set(
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
-    let headers = request.headers().clone();
     let member = input::member(&json_body(&app, request).await?.bytes)?;
     let is_voter = member.role == requests::Role::Voter;
     let mut members = node.set_member(member.id, member.peer, is_voter).await?;
     node.note_differences(&mut members).await;
-    Ok(members_response(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members).await)
 }
 
 /// Removes a member. If that member is the leader, it first transfers leadership.
@@ -92,7 +77,6 @@ pub(crate) async fn remove(
     State(app): State<AppState>,
     Path(id): Path<String>,
     uri: Uri,
-    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     input::no_parameters(uri.query())?;
@@ -103,5 +87,5 @@ pub(crate) async fn remove(
         )
     })?;
     let members = node.remove_member(id).await?;
-    Ok(members_response(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members).await)
 }

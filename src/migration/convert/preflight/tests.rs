@@ -105,12 +105,12 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
     let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
     // Nobody writes to it, so that it takes no memory.
     let huge = String::from_utf8(vec![0; most]).unwrap();
-    let found = dry_run_while_in_use(&redb, planned, |take| {
+    let found = dry_run_with_warning(&redb, planned, |take| {
         take("", &huge);
         take("k", &huge);
         Ok::<_, DurableError>(())
     });
-    let mut problems = found.unwrap().problems;
+    let mut problems = found.unwrap().0.problems;
     // Whether there is room for gigabytes is another matter.
     problems.retain(|problem| !matches!(problem, Problem::Space { .. }));
     let (number, bytes) = (2, most as u64 + 1);
@@ -118,11 +118,11 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
 
     for rows in [1, 20_000] {
         let value = "v".repeat(1_000);
-        let found = dry_run_while_in_use(&redb, planned, |take| {
+        let found = dry_run_with_warning(&redb, planned, |take| {
             (0..rows).for_each(|row| take(&row.to_string(), &value));
             Ok::<_, DurableError>(())
         });
-        let found = found.unwrap();
+        let (found, _) = found.unwrap();
         assert_eq!((found.rows, found.problems), (rows, vec![]));
     }
 }
@@ -178,11 +178,11 @@ fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Far too many, whatever others remove meanwhile.
     let rows = 10_000 + free / value.len() as u64;
-    let found = dry_run_while_in_use(&redb, planned, |take| {
+    let found = dry_run_with_warning(&redb, planned, |take| {
         (0..rows).for_each(|_| take("key", &value));
         Ok::<_, DurableError>(())
     });
-    let problems = found.unwrap().problems;
+    let problems = found.unwrap().0.problems;
     assert!(
         matches!(problems[..], [Problem::Space { .. }]),
         "{problems:?}"
@@ -301,11 +301,11 @@ fn a_dry_run_leaves_room_for_the_idempotent_writes_that_the_file_may_hold() {
     let rows = 10_000 + free / value.len() as u64;
     let needed = |length| {
         std::fs::write(&redb, vec![1; length]).unwrap();
-        let found = dry_run_while_in_use(&redb, planned, |take| {
+        let found = dry_run_with_warning(&redb, planned, |take| {
             (0..rows).for_each(|_| take("key", &value));
             Ok::<_, DurableError>(())
         });
-        match found.unwrap().problems[..] {
+        match found.unwrap().0.problems[..] {
             [Problem::Space { needed, .. }] => needed,
             ref problems => panic!("{problems:?}"),
         }

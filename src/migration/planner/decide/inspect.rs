@@ -7,7 +7,7 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::Kind;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable;
@@ -93,14 +93,6 @@ fn stat_error(path: &Path, source: std::io::Error) -> InspectError {
     InspectError::Stat { path, source }
 }
 
-/// Inspects the files that are relevant to `backend`.
-///
-/// # Errors
-/// When a file exists, but cannot be read or is not a regular file. A missing file is not an error.
-pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
-    inspect_at(dir, &Places::usual(dir), backend)
-}
-
 /// Where the state machine of each backend is, if it exists.
 #[derive(Debug)]
 pub(crate) struct Places {
@@ -116,7 +108,7 @@ impl Places {
     }
 }
 
-/// Like [`inspect`], for state machines that may have other names.
+/// Inspects the files that are relevant to `backend`. A missing file is not an error.
 pub(crate) fn inspect_at(
     dir: &DataDir,
     places: &Places,
@@ -323,7 +315,7 @@ mod tests {
         let database = rusqlite::Connection::open(data.sqlite()).unwrap();
         database.execute_batch(sqlite::SCHEMA).unwrap();
         drop(database);
-        let found = inspect(&data, Backend::Sqlite).unwrap();
+        let found = inspect_at(&data, &Places::usual(&data), Backend::Sqlite).unwrap();
         assert!(found.sqlite.is_none(), "{found:?}");
         assert_eq!(found.leftovers, [data.sqlite()]);
     }

@@ -1,9 +1,8 @@
 //! Decides what to do with the files on disk: a pure function that holds the whole decision table.
-//! Nothing here touches a file. Its public path is `migration::plan`, but the plan of a start is in
-//! `planner::plan`.
+//! Nothing here touches a file. The plan of a start is in `planner::plan`.
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::os::exit::Exit;
 
 /// What a start does about its state machine. The Raft log is handled separately.

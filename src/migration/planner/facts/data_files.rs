@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::Kind;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;

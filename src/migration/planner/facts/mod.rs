@@ -26,7 +26,7 @@ use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
 use crate::config::cluster_record::ClusterRecord;
 use crate::config::legacy::NamedFile;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::statefile::reader::sqlite::hot_journal;

@@ -3,14 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
+use crate::input::address::is_address;
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::start_problem::NodeFiles;
 
 /// The command that begins a new cluster with a node's own state machine.
-pub(super) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
+pub(crate) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
     let state = std::path::absolute(&files.state).unwrap_or_else(|_| files.state.clone());
     restore_in(
         durable::parent(&files.log),
@@ -26,7 +26,7 @@ pub(crate) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -
     let [from, dir] = [from, dir.path()].map(shell_quote::path);
     let command =
         format!("aspenctl restore --from {from} --replace --data-dir {dir} --node-id {id}");
-    match peer.filter(|peer| config::is_address(peer)) {
+    match peer.filter(|peer| is_address(peer)) {
         Some(peer) => format!("{command} --peer {}", shell_quote::word(peer)),
         None => command,
     }
@@ -36,7 +36,7 @@ pub(crate) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -
 pub(super) fn peer_of(node: &ConfiguredNode) -> Option<String> {
     let configured = node.members.get(&node.id).cloned();
     let mut known = configured.into_iter().chain([node.peer_listen.to_string()]);
-    known.find(|address| config::is_address(address))
+    known.find(|address| is_address(address))
 }
 
 /// The commands that move the files of the legacy node in `dir` into a new directory.

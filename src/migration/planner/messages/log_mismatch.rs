@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::commands::{restore, set_node_aside};
 use super::{corruption, ids, members_of, missing_state};
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use super::decide::table::StartRefusal;
 use super::raft_log::stored_log::StoredLog;
 use super::request::ConfiguredNode;
-use super::start_problem::{LogMismatch, NodeFiles, StartProblem};
+use super::start_problem::{LogMismatch, StartProblem};
 use crate::format::advice::Members;
 use crate::format::redb::header::Header;
 use crate::fs::durable;
@@ -163,11 +163,6 @@ pub(crate) fn as_migration_error(error: StartProblem, dir: &DataDir) -> Migratio
             SourceError::wrong_rows(dir.path(), format!("{of_a_node:?}")).into()
         }
     }
-}
-
-/// The command that begins a new cluster with a node's state machine.
-pub(crate) fn restore_command(files: &NodeFiles, node: &ConfiguredNode) -> String {
-    commands::restore(files, node)
 }
 
 /// The Raft log in `dir`, if it can be read and is not a legacy one.

@@ -3,7 +3,7 @@
 //! Consensus asks the same once it has opened both, since a program that embeds a node makes no plan.
 
 use super::stored_log::after;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::LogId;
 use crate::migration::planner::start_problem::LogMismatch;

@@ -20,7 +20,7 @@
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
 use crate::config::LoadedConfig;
-use crate::config::settings::Backend;
+use crate::config::values::Backend;
 use crate::migration::planner::decide::table::Decision;
 use crate::migration::planner::facts::contents::FileContents;
 use crate::migration::planner::facts::data_files::DataFiles;

@@ -1,6 +1,6 @@
 //! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
 
-use crate::config::settings::MigrationMode;
+use crate::config::values::MigrationMode;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
 use crate::migration::planner::decide::table::Decision;

@@ -10,17 +10,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{sleep, timeout};
-use tonic::Code;
 
-use super::members::{OtherMember, other_members};
+use super::members::other_members;
 use super::repair_snapshot::{self, FetchError};
 use crate::format::log_records::{ACCEPTED, stored_index};
-use crate::format::wire::member_settings::MemberSettings;
 use crate::os::blocking_pool::blocking;
 use crate::raft::context::Context;
-use crate::raft::network::{CONNECT_TIME, PeerError, grpc};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::tasks::log_compaction::{self, PURGE_TIMEOUT};
 
@@ -33,12 +29,6 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
     let purged = context.log.bounds().last_purged.map(|it| it.index);
     for member in other_members(context).unwrap_or_default() {
         let id = member.id;
-        if is_before_0_5(context, &member).await {
-            return Err(format!(
-                "node {id} runs a release before 0.5.0, which would go on handing out the former \
-                 rows. Upgrade it, or remove it"
-            ));
-        }
         match repair_snapshot::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await
         {
             Err(FetchError::Corrupt) => {}
@@ -62,16 +52,6 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
         }
     }
     Ok(())
-}
-
-/// The request for a member's settings came with the same release as the mark.
-async fn is_before_0_5(context: &Context, member: &OtherMember) -> bool {
-    let link = context.peers.link(member.id, &member.address, CONNECT_TIME);
-    let Ok(link) = link.await else {
-        return false;
-    };
-    let response = link.unary::<MemberSettings>(grpc::SETTINGS, Bytes::new(), CONNECT_TIME);
-    matches!(response.await, Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Unimplemented)
 }
 
 /// Waits for steps 3 and 4.

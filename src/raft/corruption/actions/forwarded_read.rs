@@ -2,7 +2,7 @@
 //! checking its rows, for the reads that would wait for that check.
 //!
 //! That member confirms the read as it does for its own clients, so the read is as fresh as the client has
-//! asked. It never forwards the read again. A member of a release before 0.7.0 answers `UNIMPLEMENTED`.
+//! asked. It never forwards the read again.
 
 use std::sync::Arc;
 use std::time::Duration;

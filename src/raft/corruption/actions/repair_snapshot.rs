@@ -2,8 +2,7 @@
 //!
 //! The request is one message: the index that the copy must have applied. The responses are the length
 //! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy carries its
-//! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`,
-//! and one of an older release `UNIMPLEMENTED`.
+//! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`.
 
 use std::fmt;
 use std::os::unix::fs::FileExt as _;
@@ -29,7 +28,7 @@ use crate::telemetry::Chain;
 /// How long a member may take to make and check its copy. Pings detect one that is gone.
 const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Members of 0.4.0 answer with these words, too.
+/// These words are part of the protocol.
 const HAS_APPLIED_LESS: &str = "it has applied less than this node";
 
 /// Why a member has given no copy.
@@ -64,7 +63,6 @@ impl From<Status> for FetchError {
             Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
             // It lacks the entry that has made this node a member.
             Code::FailedPrecondition => Self::Behind,
-            Code::Unimplemented => Self::Failed("it runs a release before 0.4.0".to_owned()),
             _ => Self::Failed(status.message().to_owned()),
         }
     }

@@ -11,7 +11,7 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::net::certificate::OwnCertificate;
 
 /// The purpose of the key that is derived from the secret (RFC 5869, `info`).

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::tcp::{Connection, Listener, Tcp, Transport, resolve};
 use super::tls::{PeerCertificates, PeerTls, Secured};
-use crate::config::settings::Protection;
+use crate::config::values::Protection;
 use crate::net::certificate::TlsError;
 use crate::raft::start_error::StartError;
 

@@ -33,7 +33,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
 use super::tcp::Connection;
-use crate::config::settings::{PeerFiles, Protection, Secret};
+use crate::config::values::{PeerFiles, Protection, Secret};
 use crate::net::certificate::{self, OwnCertificate, SettingNames, TlsError};
 use crate::telemetry::counters;
 

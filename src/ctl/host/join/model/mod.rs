@@ -15,7 +15,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use self::world::{Machine, World, line_at};
 use super::facts::{Caller, JoinRequest};
 use crate::config::cluster_file::{ApiAuthority, ClusterFile};
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::history::{self, Subject};
 use crate::ctl::host::refusal::Refusal;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::known_members::KnownMembers;
-use crate::config::settings::Secret;
+use crate::config::values::Secret;
 use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
