@@ -17,6 +17,8 @@ pub(crate) struct LegacySettings {
     pub(super) has_file: bool,
     /// Each with its name as it was given: key, variable or flag.
     pub(super) ignored: Vec<(&'static LegacyKey, String)>,
+    /// The variables and keys that neither release can read, if the node runs in a legacy unit.
+    pub(super) skipped: Vec<String>,
     /// The heartbeat interval in milliseconds, if it had to be lowered.
     pub(super) lowered_heartbeat: Option<u64>,
 }
@@ -43,7 +45,8 @@ impl LegacySettings {
 
     /// One line that names all legacy settings which do not take effect as they are written.
     pub(crate) fn notice(&self) -> Option<String> {
-        let (mut names, mut sentences) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut sentences = Vec::new();
         for (key, name) in &self.ignored {
             if !names.contains(&name.as_str()) {
                 names.push(name.as_str());
@@ -51,6 +54,7 @@ impl LegacySettings {
             let advice = key.advice.map(str::to_owned);
             sentences.extend(advice.filter(|it| !sentences.contains(it)));
         }
+        names.extend(self.skipped.iter().map(String::as_str));
         if !names.is_empty() {
             let names = names.join(", ");
             sentences.insert(0, format!("These legacy settings are ignored: {names}."));

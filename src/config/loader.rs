@@ -15,7 +15,8 @@ use super::sources::legacy::LegacyFlags;
 use super::sources::{self, config_file};
 use super::values::MIN_NODE_ID;
 use super::{
-    ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, origin_of,
+    ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, legacy_unit,
+    origin_of,
 };
 
 /// Where a configuration is loaded from, apart from the environment.
@@ -53,7 +54,14 @@ impl Loader<'_> {
         let from_file = file
             .as_ref()
             .map(|(path, bytes)| ConfigSource::file(path, bytes));
-        let from_file = from_file.unwrap_or_default().with_secret_files(reader);
+        let mut from_file = from_file.unwrap_or_default().with_secret_files(reader);
+        let is_legacy_unit = legacy_unit::value_in(variables).is_some();
+        let variables = &mut variables.to_vec();
+        let mut skipped = Vec::new();
+        if is_legacy_unit {
+            skipped = legacy_unit::skip_variables(variables);
+            skipped.extend(legacy_unit::skip_keys(&mut from_file));
+        }
         let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
         let prefixes = credential_prefixes(self.credential_stores, config_path, default_file);
         let credentials = ConfigSource::credentials(variables, &prefixes);
@@ -68,10 +76,14 @@ impl Loader<'_> {
             command_line.fragments,
         ]
         .concat();
+        if is_legacy_unit {
+            legacy_unit::rank(&mut given);
+        }
         let mut legacy = from_file
             .legacy
             .and(environment.legacy)
             .and(command_line.legacy);
+        legacy.skipped = skipped;
         legacy.lowered_heartbeat = fit_heartbeat(&mut given);
         let mut figment = fragments::merge(&given, environment.members_origin.is_some());
         // The one default that depends on another value.

@@ -7,6 +7,7 @@
 //! - `keys` has the table of what may be set.
 //! - `sources` reads the values, checks each alone, and merges them by precedence.
 //! - `legacy_rules` reconciles the legacy release's settings; `legacy` has those that set no key.
+//! - `legacy_unit` reads the settings of a legacy unit by that release's rules.
 //! - `cross_key_checks` and `clients` find conflicts between values.
 //! - `loader` runs these steps.
 //! - `sections` and `values` have the types that the rest of the program sees.
@@ -15,6 +16,7 @@
 //! - `cluster_record` says which cluster a node belongs to, and `backup_origins` which node each
 //!   scheduled backup came from.
 //! - `launch` loads the settings of another process, and `translate` those of a legacy node.
+//! - `unit_file` splits the files of a unit into lines, and `unit_credentials` finds its secrets there.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -34,6 +36,7 @@ pub(crate) mod known_members;
 pub(crate) mod launch;
 pub(crate) mod legacy;
 mod legacy_rules;
+pub(crate) mod legacy_unit;
 mod loader;
 pub mod log_filter;
 mod report;
@@ -43,6 +46,8 @@ mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod translate;
+pub(crate) mod unit_credentials;
+pub(crate) mod unit_file;
 pub mod values;
 
 pub use self::sources::command_line::Overrides;

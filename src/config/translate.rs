@@ -11,16 +11,14 @@ use super::keys::legacy_keys;
 use super::launch::Launch;
 use super::legacy::LegacySettings;
 use super::legacy_rules::fit_heartbeat;
+use super::legacy_unit::{BACKEND, LISTEN, is_legacy_default};
 use super::rewrite::NewSetting;
 use super::sources::config_file;
 use super::sources::fragments::{self, ConfigSource, Fragment};
 use super::values::{Backend, MIN_NODE_ID};
-use super::{ConfigError, DEFAULT_FILE, LoadedConfig, Origin};
+use super::{ConfigError, DEFAULT_FILE, LoadedConfig};
 
-const BACKEND: &str = "cluster.storage_backend";
 const DATA_DIR: &str = "node.data_dir";
-const LISTEN: &str = "http.listen";
-const DEFAULT_LISTEN: &str = "127.0.0.1:8080";
 
 /// The settings of a legacy node.
 #[derive(Debug)]
@@ -115,12 +113,6 @@ pub(crate) fn is_legacy_file(text: &str) -> bool {
     ConfigSource::file(Path::new(""), text.as_bytes())
         .legacy
         .has_file
-}
-
-/// In the legacy release, the default address did not override another source's.
-fn is_legacy_default(fragment: &Fragment) -> bool {
-    let is_variable = matches!(fragment.origin, Origin::Environment(_));
-    !is_variable && fragment.path == LISTEN && fragment.value.as_str() == Some(DEFAULT_LISTEN)
 }
 
 fn value_of<T: serde::de::DeserializeOwned>(given: &[Fragment], key: &str) -> Option<T> {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::Parser;
 
+use super::start_checks::check_legacy_unit;
 use crate::config::{
     self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
 };
@@ -76,6 +77,6 @@ impl NodeArguments {
             reader: ReadBy::Node,
             stored_id,
         };
-        loader.load(std::env::vars_os())
+        loader.load(check_legacy_unit::environment())
     }
 }

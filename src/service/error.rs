@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use super::own_credentials::CredentialError;
 use crate::config::ConfigError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
@@ -62,11 +63,26 @@ pub(super) enum NodeError {
         fix: String,
         exit: Exit,
     },
+    #[error(
+        "the installation of the package aspen is unfinished, so the node does not start. No file was \
+         changed. Install the package again, or run: aspenctl upgrade"
+    )]
+    UnfinishedInstallation,
+    #[error("{0}")]
+    NeedsUpgrade(String),
+    /// Any refusal of the first start in a legacy unit.
+    #[error(
+        "{}\nNo file was changed. If this legacy node needs more than a restart, run: aspenctl upgrade",
+        Chain(&**.0)
+    )]
+    InLegacyUnit(Box<NodeError>),
     /// The plan of the start has a problem.
     #[error(transparent)]
     Refused(#[from] ExplainedError),
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    Credential(#[from] CredentialError),
     #[error("{}", numbered(.0))]
     Multiple(Vec<NodeError>),
     /// The result of a dry run beside the process that uses the data directory.
@@ -150,9 +166,13 @@ impl NodeError {
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
             Self::Config(error) => error.exit(),
+            Self::Credential(_) => Exit::Config,
             Self::Multiple(all) => all.first().map_or(Exit::Software, Self::exit),
-            Self::DryRunWhileRunning { .. } => Exit::TemporaryFailure,
-            Self::ManualStart { .. } => Exit::Config,
+            Self::DryRunWhileRunning { .. } | Self::UnfinishedInstallation => {
+                Exit::TemporaryFailure
+            }
+            Self::InLegacyUnit(error) => error.exit(),
+            Self::ManualStart { .. } | Self::NeedsUpgrade(_) => Exit::Config,
             Self::Refused(error) => error.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,

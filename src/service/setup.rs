@@ -2,14 +2,15 @@
 //! and `--dry-run` end here.
 
 use std::net::TcpListener;
+use std::path::Path;
 
 use super::error::NodeError;
 use super::http_socket::HttpSocket;
 use super::reload::{self, Configuration};
-use super::start_checks::{check_config, check_manual_start, dry_run};
+use super::start_checks::{check_config, check_legacy_unit, check_manual_start, dry_run};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments};
-use crate::config::{ConfigError, LoadedConfig};
+use super::{Lifecycle, NodeArguments, own_credentials};
+use crate::config::{ConfigError, LoadedConfig, legacy_unit};
 use crate::fs::names::DataDir;
 use crate::http::ListenerAccess;
 use crate::migration::planner::standalone;
@@ -30,10 +31,22 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
     let inherited_socket = HttpSocket::inherit(notify);
     system_resources::prepare()?;
     let watchdog = StartWatchdog::start(notify).map_err(NodeError::WatchdogThread)?;
-    let loaded = load_config(arguments, &watchdog)?;
+    let loaded = match legacy_unit::value_in(&check_legacy_unit::environment()) {
+        _ if arguments.check_config || arguments.dry_run => load_config(arguments, &watchdog)?,
+        Some(found_in) => load_in_legacy_unit(arguments, &watchdog, Path::new(found_in))
+            .map_err(|error| NodeError::InLegacyUnit(Box::new(error)))?,
+        None => {
+            check_legacy_unit::require_finished_installation()?;
+            load_config(arguments, &watchdog)?
+        }
+    };
     let (access, certificate_warnings) = ListenerAccess::from_section(&loaded.settings.http)?;
 
     if arguments.check_config {
+        // systemd sets this variable for `ExecReload=`, whose failure is that of the reload.
+        if std::env::var_os("MAINPID").is_some() {
+            own_credentials::require_current(&loaded)?;
+        }
         check_config::run(&loaded, certificate_warnings)?;
         return Ok(Setup::CheckPassed);
     }
@@ -44,12 +57,23 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
         return Ok(Setup::CheckPassed);
     }
 
+    own_credentials::require_passed(&loaded)?;
     watchdog.step("log");
     let log = telemetry::init_section(&loaded.settings.log)?;
     reload::warn_of_certificate(&loaded.settings.http, &certificate_warnings);
     let configuration = Configuration::new(arguments.clone(), loaded, access, log);
     let lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
     Ok(Setup::Start(Box::new(lifecycle), inherited_socket))
+}
+
+fn load_in_legacy_unit(
+    arguments: &NodeArguments,
+    watchdog: &StartWatchdog,
+    found_in: &Path,
+) -> Result<LoadedConfig, NodeError> {
+    let loaded = load_config(arguments, watchdog)?;
+    check_legacy_unit::require_plain_start(&loaded, found_in)?;
+    Ok(loaded)
 }
 
 /// If settings conflict, the error also lists what else would prevent the start, so that the operator

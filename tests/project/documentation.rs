@@ -54,10 +54,11 @@ const FOREIGN: &[&str] = &[
     "--value-bytes",
     "--wait",
 ];
-/// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
-/// placeholders for keys, and variables of tests.
+/// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the mark of a
+/// legacy unit, the placeholders for keys, and variables of tests.
 const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
+    "ASPEN_LEGACY_UNIT",
     "ASPEN_SECTION__KEY",
     "ASPEN_HTTP__CLIENTS__SHOP__WRITE",
     "ASPEN_CLUSTER__INITIAL_MEMBERS__1__PEER",

@@ -9,7 +9,7 @@ use super::command_line::Overrides;
 use super::foreign_variables::{CONFIG_VARIABLE, is_config_variable, is_ours};
 use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::{legacy, near_toml};
-use crate::config::ConfigError;
+use crate::config::{ConfigError, legacy_unit};
 use crate::fs::durable;
 use crate::input::encoding::{self, Encoding};
 use crate::input::{path, standard_stream, words};
@@ -34,6 +34,7 @@ pub(crate) fn read_file(
     });
     let (path, named_by) = match (&overrides.config, variable) {
         (Some(path), _) => (path.as_path(), Some("--config")),
+        (None, _) if legacy_unit::value_in(variables).is_some() => return Ok(None),
         (None, Some((_, value))) => (Path::new(value), Some(CONFIG_VARIABLE)),
         (None, None) => (default_file, None),
     };

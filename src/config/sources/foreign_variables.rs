@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 
 use crate::config::keys::key_names::env_path;
 use crate::config::keys::keys_and_defaults::ENV_PREFIX;
+use crate::config::legacy_unit;
 use crate::fs::durable;
 use crate::input::words;
 
@@ -29,7 +30,8 @@ pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
         let is_blank = words::unquoted(&value.to_string_lossy()).is_empty();
         value.is_empty() || is_blank && !durable::exists(value.as_ref())
     };
-    is_our_name && !is_for_tests(&text, cfg!(debug_assertions)) && !is_empty()
+    let is_setting = name != legacy_unit::VARIABLE && !is_for_tests(&text, cfg!(debug_assertions));
+    is_our_name && is_setting && !is_empty()
 }
 
 fn is_for_tests(name: &str, is_debug_build: bool) -> bool {

@@ -14,6 +14,7 @@
 //! - `setup` has the parts of plans that several commands share.
 //! - `upgrade_record` is what an upgrade stores for a rollback.
 //! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
+//! - `nightly_backup` finds the nodes for the units of the backup.
 //! - `status` says why this machine's node is down.
 
 pub(super) mod cluster;
@@ -22,6 +23,7 @@ mod facts;
 pub(super) mod fuzzing;
 pub(super) mod join;
 mod lock;
+mod nightly_backup;
 mod plan;
 pub(super) mod refusal;
 pub(super) mod renew;
@@ -48,9 +50,14 @@ use crate::fs::durable;
 /// No unit, environment file or wrapper script is longer. A program is.
 const MAX_TEXT_BYTES: u64 = 1 << 20;
 
-/// `aspenctl rollback`. It is given its undo, because `upgrade` builds on `rollback`.
+/// `aspenctl rollback`. It is given its undo and the missing records, because `upgrade` builds on `rollback`.
 pub(super) fn roll_back(options: &rollback::RollbackOptions, json: bool) -> Result<bool, CtlError> {
-    rollback::run(options, json, upgrade::after_failed_rollback)
+    rollback::run(
+        options,
+        json,
+        upgrade::after_failed_rollback,
+        upgrade::record_of_prepared,
+    )
 }
 
 /// The content of a small text file, through links.

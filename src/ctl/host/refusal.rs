@@ -45,6 +45,12 @@ pub(in crate::ctl) enum Refusal {
         looked_in: Option<PathBuf>,
     },
     #[error(
+        "{0} is stopped, and its script starts the node in a way that this command cannot follow, so the \
+         node's settings are unknown. Do not start the legacy node to find out. Put the node's own command \
+         into ExecStart= of a unit, and name that unit with --unit, or see {MANUAL_STEPS}"
+    )]
+    UnknownWrapper(String),
+    #[error(
         "this machine has several nodes. Name one at a time:{}",
         units.iter().map(|unit| format!("\n    aspenctl {command} --unit {}", crate::fs::shell_quote::word(unit))).collect::<String>()
     )]
@@ -95,7 +101,7 @@ pub(in crate::ctl) enum Refusal {
     #[error("--keep-unit does not work for {unit}: {reason}. See {MANUAL_STEPS}")]
     CannotKeepUnit { unit: String, reason: String },
     #[error(
-        "{unit} was upgraded with --keep-unit, and this command manages only the packaged service. For a \
+        "{unit} has stayed in its own unit, and this command manages only the packaged service. For a \
          repair, stop the node and run {}. To move the node into the packaged service, run aspenctl \
          rollback, and then aspenctl upgrade",
         crate::fs::shell_quote::repair(data_dir)
@@ -131,8 +137,9 @@ pub(in crate::ctl) enum Refusal {
     )]
     MembersNotListed(usize),
     #[error(
-        "this node is one of {0} members of a cluster, but it was upgraded alone. Remove the others \
-         with aspenctl members remove, or see {MANUAL_STEPS}"
+        "this node is one of {0} members of a cluster, and cannot go back alone. If it is still a \
+         legacy node, run aspenctl upgrade --cluster. If it was upgraded alone, remove the others with \
+         aspenctl members remove, or see {MANUAL_STEPS}"
     )]
     RollbackOfMember(usize),
     #[error("the cluster file {} cannot be used: {reason}", path.display())]
@@ -398,6 +405,7 @@ impl Refusal {
             Self::NoSystemd
             | Self::NoPackage
             | Self::Unsupervised { .. }
+            | Self::UnknownWrapper(_)
             | Self::InMemory(_)
             | Self::Settings { .. }
             | Self::UnusablePath(_)

@@ -5,13 +5,11 @@ use std::path::{Path, PathBuf};
 
 use super::cluster::dialled;
 use super::cluster::survey::api_of;
-use super::facts::nodes::HostFacts;
+use super::facts::nodes::{HostFacts, command_of};
 use super::service::{PackagedService, drop_ins, environment};
-use super::systemd::unit_file::UnitSettings;
 use super::systemd::unit_paths::{self, NamedPath};
 use super::systemd::{self, UnitFacts};
 use crate::config::known_members::KnownMembers;
-use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::status::{LocalFacts, status};
 use crate::ctl::connection::client::Client;
@@ -22,10 +20,13 @@ use crate::fs::{durable, shell_quote};
 use crate::migration::planner::facts::prior_data::NIGHTLY_BACKUPS;
 use crate::migration::summary::{DataSummary, stored_identity};
 use crate::os::exit::Exit;
+use crate::os::own_unit;
 use crate::telemetry::Chain;
 
 /// systemd's own exit code, for example if a directory in `BindPaths=` is missing.
 const SANDBOX_FAILED: u8 = 226;
+/// Likewise, if the user or the user namespace cannot be set up.
+const USER_FAILED: u8 = 217;
 
 pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
     let service = environment::local_service().filter(|_| Endpoints::are_local(connection));
@@ -123,7 +124,13 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
     for node in host.legacy_nodes() {
         let name = &node.unit.name;
         let mut text = format!("The legacy node {name} {}.", state_of(&node.unit));
-        if durable::exists(&DataDir::new(&node.data_dir).redb()) {
+        if node.is_prepared() {
+            text += " Its next start runs this release.";
+            if node.unit.has_failed() {
+                let reason = node.unit.recent_journal_lines().replace('\n', "\n    ");
+                text += &format!(" It says:\n    {reason}");
+            }
+        } else if durable::exists(&DataDir::new(&node.data_dir).redb()) {
             text += " Do not start or restart it on redb, which can lose writes.";
         }
         text += &format!(
@@ -131,6 +138,23 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
             host.command_for("upgrade", name)
         );
         texts.insert(name.clone(), text);
+    }
+    for (name, _) in host.kept_units() {
+        let Ok(unit) = UnitFacts::of(name) else {
+            continue;
+        };
+        let loaded = host
+            .node(name)
+            .and_then(|node| node.launch().load(None).ok());
+        let listen = loaded.map(|(loaded, _)| loaded.settings.http.listen);
+        let text = match listen.or(host.record(name).map(|record| record.listen)) {
+            Some(listen) if unit.active_state == "active" => format!(
+                "{name} is running.\n  To ask it, run: aspenctl --endpoint {} status",
+                dialled(listen)
+            ),
+            _ => describe(&unit, asked, host),
+        };
+        texts.entry(name.clone()).or_insert(text);
     }
     for record in &host.records {
         let name = &record.legacy.unit;
@@ -142,18 +166,6 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
             let text = format!(
                 "The upgrade or rollback of {name} is unfinished. No write is lost.\n  {advice}"
             );
-            texts.insert(record.new_unit(), text);
-        } else if record.keeps_unit()
-            && let Ok(unit) = UnitFacts::of(name)
-        {
-            let text = if unit.active_state == "active" {
-                format!(
-                    "{name} is running.\n  To ask it, run: aspenctl --endpoint {} status",
-                    dialled(record.listen)
-                )
-            } else {
-                describe(&unit, asked, host)
-            };
             texts.insert(record.new_unit(), text);
         }
     }
@@ -175,26 +187,23 @@ fn has_refused_data(unit: &UnitFacts) -> bool {
 }
 
 fn runs_node(unit: &UnitFacts) -> bool {
-    let settings = UnitSettings::read(unit.files());
-    settings
-        .last("ExecStart")
-        .is_some_and(|command| command.value.contains("/aspen-node"))
+    unit.command.iter().any(|word| word.contains("/aspen-node"))
 }
 
+/// Where the next start of a packaged service would look. Only root can ask systemd for that.
 fn data_dir(unit: &UnitFacts) -> Option<PathBuf> {
-    let service = PackagedService::named(&unit.name)?;
-    let mut variables = environment::of_service(&service);
-    if variables.is_empty() {
-        return None;
-    }
-    variables.insert("STATE_DIRECTORY".into(), service.state_dir().into());
-    let loaded = LoadedConfig::of_local_node(variables, Path::new(DEFAULT_FILE)).ok()?;
-    Some(loaded.settings.node.data_dir)
+    PackagedService::named(&unit.name)?;
+    let launch = command_of(unit, &unit.settings()).ok()?;
+    Some(launch.load(None).ok()?.0.settings.node.data_dir)
 }
 
 fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> String {
     let mut lines = vec![format!("{} {}.", unit.name, state_of(unit))];
-    let dir = data_dir(unit);
+    let kept = host.kept_units().find(|(name, _)| **name == unit.name);
+    let dir = match kept {
+        Some(_) => None,
+        None => data_dir(unit),
+    };
     if let Some(dir) = &dir {
         lines[0] += &format!(" Its data directory is {}.", dir.display());
     }
@@ -242,6 +251,12 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> Stri
             "An unfinished command of aspenctl keeps it from starting. Run that command again."
                 .into(),
         );
+    } else if unit.exit_code == USER_FAILED && own_unit::forbids_user_namespaces() {
+        lines.push(format!(
+            "This machine forbids user namespaces (user.max_user_namespaces = 0); no disk is full. Set \
+             PrivateUsers=no in [Service] with: systemctl edit {}",
+            shell_quote::word(&unit.name)
+        ));
     } else if unit.has_ended() && !is_root() {
         // Only root can tell whether a start is safe.
         lines.push("For the next step, run this command as root.".into());
@@ -307,7 +322,7 @@ fn how_to_start(unit: &UnitFacts) -> Option<String> {
     {
         format!("To start it, run: systemctl start {name}")
     } else {
-        // After other failures, systemd has restarted it until it reached its limit of starts.
+        // An operator's own unit may have reached its limit of starts.
         format!(
             "To start it, run `systemctl reset-failed {name}`, and then: systemctl start {name}"
         )

@@ -7,9 +7,11 @@
 //!
 //! - `dry_run` prints the result, and `dry_run_result` returns it.
 //! - `check_config` checks and prints only the configuration.
+//! - `check_legacy_unit`: the first start in a legacy unit, whose program the package has replaced.
 //! - `check_manual_start`: a manual start that would miss the service's data.
 
 pub(super) mod check_config;
+pub(super) mod check_legacy_unit;
 pub(super) mod check_manual_start;
 pub(super) mod dry_run;
 pub(super) mod dry_run_result;

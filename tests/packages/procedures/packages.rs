@@ -1,6 +1,5 @@
 //! The packages never harm a legacy node, and never lead to an empty store.
 
-use super::both_ways::there_and_back;
 use super::legacy_node::{self, LegacyNode, PROGRAM, UNITS, refused, usual_unit};
 use super::unit_settings::{node_in, on_host};
 use crate::packages::artifacts::Kind;
@@ -137,39 +136,6 @@ fn an_upgraded_node_serves_its_data_or_does_not_start() {
 }
 
 #[test]
-fn the_unit_of_a_legacy_rpm_is_neither_lost_nor_restarted() {
-    for upgrade in ["upgrade --keep-unit", "upgrade"] {
-        let Some(host) = legacy_node::machine(Kind::Rpm) else {
-            return;
-        };
-        let mut node = node_in(&host, "/srv/kv", "", "--data-dir /srv/kv");
-        node.unit = "aspen-node".to_owned();
-        let unit = "/usr/lib/systemd/system/aspen-node.service";
-        host.write(
-            "/root/legacy.spec",
-            format!(
-                "Name: aspen\nVersion: 0.0.9\nRelease: 1\nSummary: t\nLicense: t\nBuildArch: noarch\n%description\nt\n\
-                 %install\ninstall -D -m 644 /root/kv.service %{{buildroot}}{unit}\n%files\n{unit}\n\
-                 %postun\nsystemctl daemon-reload; systemctl try-restart aspen-node || :\n"
-            ),
-        );
-        host.ok(&format!(
-            "mv {UNITS}/kv.service /root; install -d -g kv -m 750 /etc/aspen
-             rpmbuild --quiet -bb --define '_rpmdir /root' /root/legacy.spec"
-        ));
-        host.rpm("-i /root/noarch/*.rpm");
-        node.start();
-        assert!(install(&host, Kind::Rpm).contains("legacy unit is saved"));
-        assert_eq!(node.health(), "legacy on redb");
-        host.reboot();
-        assert_eq!(host.property("aspen-node", "ActiveState"), "inactive");
-        assert_eq!(host.ok("stat -c '%U:%G %a' /etc/aspen"), "root:kv 750");
-        there_and_back(&host, &mut node, upgrade, ":");
-        assert_eq!(node.starts_on_redb(), 1);
-    }
-}
-
-#[test]
 fn an_upgrade_mends_a_configuration_that_is_put_back_or_says_what_is_wrong() {
     on_host(|host| {
         const FILE: &str = "/etc/aspen/config.toml";
@@ -211,15 +177,7 @@ fn a_kept_unit_starts_only_the_packaged_program_and_a_removal_names_it() {
         assert_eq!(host.ok("cat /var/log/legacy/node-1"), "redb");
         assert!(purge(host, kind).contains("kv.service needs this package"));
 
-        // The drop-in as release 0.7.0 wrote it.
-        let drop_in = format!("{UNITS}/kv.service.d/zz-aspenctl-keep-unit.conf");
-        let settings = || host.ok(&format!("grep = {drop_in}"));
-        let current = settings();
-        host.ok(&format!(
-            "sed -i 's/^ExecStartPre=.*/TimeoutStartSec=infinity/' {drop_in}"
-        ));
         install(host, kind);
-        assert_eq!(settings(), current);
         host.ok(printed
             .split_once("run: ")
             .unwrap()

@@ -138,7 +138,7 @@ fn a_legacy_file_and_variables_at_the_packaged_paths_come_back_unchanged() {
     );
     host.write(
         "/etc/default/aspen-node",
-        "ASPEN_STORAGE_BACKEND=sqlite\nASPEN_DATA_DIR=overridden\nASPEN_TEAM=x\n",
+        "ASPEN_STORAGE_BACKEND=sqlite\nASPEN_DATA_DIR=overridden\nASPEN_TEAM=x\nASPEN_HTTP_ADDR=127.0.0.1:1\n",
     );
     let unit = "[Service]\nEnvironmentFile=/etc/default/aspen-node\nExecStart=/bin/false\n";
     host.write(
@@ -217,6 +217,7 @@ fn instances_of_a_legacy_template_are_upgraded_one_at_a_time() {
     assert_eq!(host.property("aspen-node@2", "Restart"), "always");
     nodes[1].ctl("upgrade");
     nodes[1].write("later");
+    nodes[1].assert_backed_up();
     refused(&host, "aspenctl rollback --yes", 64);
     for node in &nodes {
         node.assert_upgraded();
@@ -246,6 +247,9 @@ fn a_legacy_program_that_the_package_overwrites_is_kept_from_its_process() {
     host.write(&format!("{UNITS}/kv.service"), format!("{unit}{INSTALL}"));
     node.start();
     host.dpkg("-i /root/this");
+    // As after the installation of release 1.0.0.
+    host.ok("rm /usr/bin/aspen-node.legacy");
+    host.dpkg("-i /root/next");
     node.round_trip("");
 }
 

@@ -124,9 +124,12 @@ impl HostFacts {
             .find(|record| record.legacy.unit == legacy_unit)
     }
 
-    /// The records of the nodes that have stayed in their own units.
-    pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeRecord> {
-        self.records.iter().filter(|record| record.keeps_unit())
+    /// The units and data directories of the nodes that have stayed in their legacy units.
+    pub(crate) fn kept_units(&self) -> impl Iterator<Item = (&String, &PathBuf)> {
+        let recorded = self.records.iter().filter(|record| record.keeps_unit());
+        let prepared = self.nodes.iter().filter(|node| node.is_prepared());
+        let recorded = recorded.map(|record| (&record.legacy.unit, &record.data_dir));
+        recorded.chain(prepared.map(|node| (&node.unit.name, &node.data_dir)))
     }
 
     /// The nodes of this release in units that the operator has set up without `aspenctl upgrade`.
@@ -205,7 +208,14 @@ impl FoundNode {
             None if mentions_node(&unit, &settings) => command_of(&unit, &settings)?,
             None => return Ok(None),
         };
-        let wrapped = wrapper::follow(&command, &|text| text);
+        let mut wrapped = wrapper::follow(&command, &|text| text);
+        // Any program may be a wrapper, so the process knows best. But the packaged one is known to be none.
+        if let Some(process) = &process
+            && process.is_legacy
+            && !programs::is_packaged_node(&wrapped.program)
+        {
+            wrapped.program = process.program().unwrap_or(wrapped.program);
+        }
         let kind_and_dir = match &process {
             Some(process) => Some((process.is_legacy, process.data_dir.clone())),
             None => kind_and_dir_when_stopped(&unit, &wrapped),
@@ -230,6 +240,12 @@ impl FoundNode {
         }))
     }
 
+    /// Whether it is in a legacy unit that the package has prepared for this release.
+    pub(crate) fn is_prepared(&self) -> bool {
+        let file = drop_ins::prepared_unit_file(&self.unit.name);
+        self.unit.drop_ins.contains(&file)
+    }
+
     /// Fails if the node runs on another directory than `configured`, which its next start would use.
     pub(crate) fn require_data_in(&self, configured: &Path) -> Result<(), Refusal> {
         if self
@@ -252,7 +268,9 @@ impl FoundNode {
     /// How the node was started if it runs, and else how it would be.
     pub(crate) fn launch(&self) -> Launch {
         match &self.process {
-            Some(process) if process.launch.has_flags() => process.launch.clone(),
+            Some(process) if process.launch.has_flags() || !self.wrapped.launch.has_flags() => {
+                process.launch.clone()
+            }
             // A program can overwrite its command line.
             Some(process) => Launch {
                 variables: process.launch.variables.clone(),
@@ -353,6 +371,7 @@ fn environment_files(unit: &UnitFacts) -> Vec<PathBuf> {
 
 /// Whether a unit would start a legacy node, and on which directory. `None` if it starts no node.
 fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<(bool, PathBuf)> {
+    const VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
     let launch = &wrapped.launch;
     let has_name = wrapped
         .program
@@ -363,11 +382,17 @@ fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<
         .arguments
         .iter()
         .any(|word| word.starts_with("--node-id"));
-    let has_variable = launch.variables.contains_key("ASPEN_STORAGE_BACKEND");
+    let mut texts = wrapped.scripts.iter().filter_map(|file| read_text(file));
+    let has_variable = launch.variables.contains_key(VARIABLE)
+        || !wrapped.is_understood && texts.any(|text| text.contains(VARIABLE));
     if !has_name && !has_id && !has_variable {
         return None;
     }
-    if programs::is_packaged_node(&wrapped.program) {
+    // A rollback mounts the legacy program over the packaged one.
+    let is_rolled_back = unit
+        .drop_ins
+        .contains(&drop_ins::on_sqlite_file(&unit.name));
+    if programs::is_packaged_node(&wrapped.program) && !is_rolled_back {
         let own_dir = launch
             .load(None)
             .ok()

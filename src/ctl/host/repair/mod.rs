@@ -76,15 +76,12 @@ pub(super) fn service_on(dir: &Path) -> Result<Option<OwnService>, CtlError> {
         return Ok(None);
     }
     let facts = HostFacts::read(None)?;
-    for note in facts
-        .kept_units()
-        .filter(|note| durable::is_same_dir(&note.data_dir, dir))
-    {
-        let unit = note.new_unit();
-        if facts.node(&unit).is_some_and(|node| node.process.is_some()) {
+    for (unit, data_dir) in facts.kept_units() {
+        let is_running = facts.node(unit).is_some_and(|node| node.process.is_some());
+        if is_running && durable::is_same_dir(data_dir, dir) {
             return Err(CtlError::Transient(format!(
                 "the node runs in its own unit. Run `systemctl stop {}`, repeat this command, and start the unit again",
-                crate::fs::shell_quote::word(&unit)
+                crate::fs::shell_quote::word(unit)
             )));
         }
     }

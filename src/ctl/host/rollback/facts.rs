@@ -72,7 +72,7 @@ impl RollbackFacts {
     pub(super) fn read(record: &UpgradeRecord, host: &HostFacts) -> Result<Self, CtlError> {
         let mut facts = Self::read_files(record, host);
         if host.running_legacy_node(&record.legacy.unit).is_none() {
-            facts.read_legacy_unit(host, false)?;
+            facts.read_legacy_unit(host)?;
             require_same_data(record, host)?;
             host.record_bound_units(&record.new_unit(), &mut facts.record)?;
             facts.data = DataState::read(&DataDir::new(&record.data_dir));
@@ -95,17 +95,10 @@ impl RollbackFacts {
         }
     }
 
-    /// Fails if the legacy unit could not run on SQLite. If `will_keep_program`, an upgrade is about to copy
-    /// the program from its process.
-    pub(super) fn read_legacy_unit(
-        &mut self,
-        host: &HostFacts,
-        will_keep_program: bool,
-    ) -> Result<(), Refusal> {
+    /// Fails if the legacy unit could not run on SQLite.
+    pub(super) fn read_legacy_unit(&mut self, host: &HostFacts) -> Result<(), Refusal> {
         self.require_legacy_files()?;
-        if !will_keep_program {
-            self.require_legacy_program()?;
-        }
+        self.require_legacy_program()?;
         self.record.legacy.listen = legacy_unit::check(&self.record, &self.files)?;
         self.files_that_choose_redb = files_that_choose_redb(&self.record, &self.files, host)?;
         Ok(())
@@ -243,7 +236,9 @@ fn files_that_choose_redb(
         let backend = node.launch.variables.get(BACKEND_VARIABLE);
         backend.is_some_and(|it| it.to_ascii_lowercase().starts_with("sql"))
     };
-    if is_on_sqlite(&wrapper::follow(&command, &|text| text)) {
+    let wrapped = wrapper::follow(&command, &|text| text);
+    let is_understood = wrapped.is_understood && wrapped.program == legacy.program;
+    if is_understood && is_on_sqlite(&wrapped) {
         return Ok(Vec::new());
     }
     let edited = wrapper::follow(&command, &text_with_sqlite);
@@ -263,10 +258,22 @@ fn files_that_choose_redb(
     if let Some(file) = files.first().filter(|_| !is_on_sqlite(&edited)) {
         return Err(fixed(file, None));
     }
-    files.retain(|file| {
+    let text_of = |file: &PathBuf| {
         let aside = record.displaced(file).filter(|file| file.is_aside(listing));
-        read_text(aside.map_or(file, |file| &file.aside)).is_some_and(|text| chooses_redb(&text))
-    });
+        read_text(aside.map_or(file, |file| &file.aside)).unwrap_or_default()
+    };
+    // The legacy node has got its backend from somewhere.
+    if !legacy.command.variables.contains_key(BACKEND_VARIABLE)
+        && !files
+            .iter()
+            .any(|it| text_of(it).contains(BACKEND_VARIABLE))
+    {
+        return Err(Refusal::Settings {
+            unit: legacy.unit.clone(),
+            reason: format!("this command cannot find where its wrapper sets {BACKEND_VARIABLE}"),
+        });
+    }
+    files.retain(|file| chooses_redb(&text_of(file)));
     for other in host
         .legacy_nodes()
         .filter(|node| node.unit.name != legacy.unit)

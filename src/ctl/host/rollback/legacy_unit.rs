@@ -69,7 +69,9 @@ pub(super) fn check(record: &UpgradeRecord, files: &FileListing) -> Result<Socke
     }
 
     // What a wrapper does is only a guess.
-    if wrapper::follow(&command, &|text| text).launch != command {
+    let wrapped = wrapper::follow(&command, &|text| text);
+    let first_word = command.arguments.first();
+    if !wrapped.is_understood || !first_word.is_some_and(|word| legacy.program.ends_with(word)) {
         return Ok(legacy.listen);
     }
     if config.is_some() {

@@ -20,7 +20,7 @@ use self::remote::RollbackPart;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::remote::parse_template;
-use crate::ctl::host::facts::nodes::HostFacts;
+use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::lock;
 use crate::ctl::host::plan::{FactSheet, Plan, summary};
 use crate::ctl::host::refusal::Refusal;
@@ -60,14 +60,32 @@ pub(crate) struct RollbackOptions {
 /// Plans the steps that undo a failed rollback of the given legacy unit.
 pub(super) type PlanUndo = fn(&String) -> Result<Vec<Step>, CtlError>;
 
-pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Result<bool, CtlError> {
+/// Makes the record of a node that the package and a restart have upgraded.
+type MakeRecord = fn(&FoundNode) -> Result<UpgradeRecord, CtlError>;
+
+pub(super) fn run(
+    options: &RollbackOptions,
+    json: bool,
+    undo: PlanUndo,
+    make_record: MakeRecord,
+) -> Result<bool, CtlError> {
     if let Some(template) = &options.via {
         return remote::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }
     let _lock = lock::share_host(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
-    let host = HostFacts::read(unit.as_ref())?;
+    let mut host = HostFacts::read(unit.as_ref())?;
     host.require_readable_records()?;
+    for node in &host.nodes {
+        let name = &node.unit.name;
+        // Only single nodes are upgraded by a restart, and only members get a part.
+        let is_named = options.part.is_none() && unit.as_ref().is_none_or(|unit| unit == name);
+        let is_replaced =
+            node.is_prepared() && node.has_run && host.running_legacy_node(name).is_none();
+        if is_named && is_replaced && host.record(name).is_none() {
+            host.records.push(make_record(node)?);
+        }
+    }
     let is_meant = |it: &&UpgradeRecord| unit.as_ref().is_none_or(|unit| it.concerns(unit));
     let mut candidates: Vec<_> = host.records.iter().filter(is_meant).collect();
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
@@ -134,15 +152,10 @@ pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError>
     Ok(plan::plan(&RollbackFacts::read(record, &host)?, &host, None)?.steps)
 }
 
-/// Why the legacy node of `record` could not be brought back after its upgrade, if it could not. If
-/// `will_keep_program`, the upgrade copies its program from its process.
-pub(super) fn problem(
-    record: &UpgradeRecord,
-    host: &HostFacts,
-    will_keep_program: bool,
-) -> Option<String> {
+/// Why the legacy node of `record` could not be brought back after its upgrade, if it could not.
+pub(super) fn problem(record: &UpgradeRecord, host: &HostFacts) -> Option<String> {
     let mut facts = RollbackFacts::read_files(record, host);
-    let refusal = facts.read_legacy_unit(host, will_keep_program).err()?;
+    let refusal = facts.read_legacy_unit(host).err()?;
     Some(refusal.to_string())
 }
 

@@ -46,6 +46,10 @@ pub(super) fn plan(
         ));
         put_programs_back(&mut plan, facts);
         stop_both(&mut plan, record, &facts.files);
+        let prepared = drop_ins::prepared_unit_file(&record.legacy.unit);
+        if facts.files.has(&prepared) {
+            plan.add(FileStep::remove(prepared));
+        }
         // Once a member has told the others how far it has come, they may convert their data. It must
         // then confirm no further write.
         if record.is_complete {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{LOCAL_UNITS, TEMPLATE};
+use crate::config::legacy_unit::DROP_IN as PREPARED_UNIT;
 
 /// Drop-ins apply in the order of their names. Those that must have the last word begin with `zz`.
 const GUARD: &str = "zz-aspenctl-guard.conf";
@@ -31,7 +32,7 @@ pub(in crate::ctl::host) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 
 /// Whether a procedure has written this file.
 pub(in crate::ctl::host) fn is_generated(file: &Path) -> bool {
-    [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT]
+    [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT, PREPARED_UNIT]
         .iter()
         .any(|name| file.ends_with(name))
 }
@@ -72,7 +73,7 @@ pub(in crate::ctl::host) fn kept_unit_variables_file(unit: &str) -> PathBuf {
 }
 
 /// A playbook may copy the legacy program over the packaged one. Only the latter names aspenctl. The check must not
-/// run the program, and must outlast a downgrade. `packaging/restart-nodes` adds it to the drop-ins of release 0.7.0.
+/// run the program, and must outlast a downgrade.
 /// journald can assign the message to the unit only while the shell lives, so the shell waits for it.
 const PROGRAM_CHECK: &str = r#"ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr/bin/aspen-node || { echo '/usr/bin/aspen-node is missing, or is the legacy program, which would lose writes. Install the package aspen again.' >&2; journalctl --sync; exit 78; }""#;
 
@@ -80,6 +81,21 @@ const PROGRAM_CHECK: &str = r#"ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr
 pub(in crate::ctl::host) fn kept_unit(unit: &str, more: &[String]) -> String {
     let comment = "# Written by aspenctl upgrade. Do not remove this file: only aspenctl rollback goes back safely.";
     with_variables(comment, unit, KEPT_UNIT_VARIABLES, more) + PROGRAM_CHECK + "\n"
+}
+
+pub(in crate::ctl::host) fn prepared_unit_file(unit: &str) -> PathBuf {
+    dir_of(unit).join(PREPARED_UNIT)
+}
+
+/// For a legacy unit whose program the package has replaced. It does not restart after the exit codes
+/// that only a person can fix. `more` are further lines of `[Service]`.
+pub(in crate::ctl::host) fn prepared_unit(more: &[String]) -> String {
+    format!(
+        "# Written by the package aspen, which has replaced this unit's program.\n\
+         # Do not remove this file: only aspenctl rollback goes back safely.\n\
+         [Service]\n{}\nRestartPreventExitStatus=64 65 66 73 77 78\n{PROGRAM_CHECK}\n",
+        more.join("\n")
+    )
 }
 
 pub(in crate::ctl::host) fn data_access_file(unit: &str) -> PathBuf {

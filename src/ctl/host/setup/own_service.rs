@@ -152,9 +152,7 @@ impl OwnService {
         let is_in_use = |node: &&FoundNode| {
             let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
             // The packaged unit may lead to the same directory.
-            let is_kept = facts
-                .kept_units()
-                .any(|record| record.data_dir == node.data_dir);
+            let is_kept = facts.kept_units().any(|(_, dir)| *dir == node.data_dir);
             !node.is_legacy && !is_kept && (node.has_run || has_lock || node.unit.is_enabled)
         };
         let nodes = facts.nodes.iter().filter(is_in_use);
@@ -213,11 +211,11 @@ impl OwnService {
 fn require_not_kept(facts: &HostFacts, unit: Option<&str>) -> Result<(), Refusal> {
     match facts
         .kept_units()
-        .find(|record| unit.is_none_or(|unit| record.concerns(unit)))
+        .find(|(kept, _)| unit.is_none_or(|unit| unit == *kept))
     {
-        Some(record) => Err(Refusal::KeptUnit {
-            unit: record.new_unit(),
-            data_dir: record.data_dir.clone(),
+        Some((unit, data_dir)) => Err(Refusal::KeptUnit {
+            unit: unit.clone(),
+            data_dir: data_dir.clone(),
         }),
         None => Ok(()),
     }

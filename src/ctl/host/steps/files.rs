@@ -36,8 +36,6 @@ pub(in crate::ctl::host) enum FileStep {
     Rename { from: PathBuf, to: PathBuf },
     /// Changes the owner of a directory, and of nothing in it.
     GiveDirectory { path: PathBuf, owner: FileOwner },
-    /// Copies the program of a running process.
-    KeepProgram { pid: i32, to: PathBuf },
     /// Sets keys in a configuration file.
     Configure {
         file: PathBuf,
@@ -119,7 +117,6 @@ impl FileStep {
             Self::Install { files, .. } => files.iter().try_for_each(install),
             Self::Rename { from, to } => rename(from, to),
             Self::GiveDirectory { path, owner } => Ok(system_files::set_dir_owner(path, *owner)?),
-            Self::KeepProgram { pid, to } => keep_program(*pid, to),
             Self::Configure { file, settings } => Ok(rewrite::set(file, settings).map(drop)?),
             Self::ChooseSqlite(file) => choose_sqlite_in(file),
             Self::PutBack(file) => write(file),
@@ -141,7 +138,6 @@ impl FileStep {
             Self::Write { path, .. } | Self::Remove { path, .. } => vec![path.clone()],
             // The opposite command undoes it.
             Self::GiveDirectory { .. } => Vec::new(),
-            Self::KeepProgram { to, .. } => vec![to.clone()],
             Self::PutBack(file) => vec![file.path.clone()],
             Self::Install { files, .. } => files.iter().map(|file| file.path.clone()).collect(),
             // These two edit the file to which a link leads.
@@ -179,9 +175,6 @@ impl fmt::Display for FileStep {
                 "Change the owner of {}, and keep its group and mode",
                 path.display()
             ),
-            Self::KeepProgram { to, .. } => {
-                write!(f, "Keep the running program as {}", to.display())
-            }
             Self::Configure { file, settings } => match settings.as_slice() {
                 [only] => write!(f, "Set {} in {}", only.key, file.display()),
                 _ => write!(f, "Change the settings in {}", file.display()),
@@ -295,13 +288,6 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), CtlError> {
         }
     }
     Ok(())
-}
-
-#[allow(clippy::disallowed_methods)] // only the kernel's link leads to a program that was removed
-fn keep_program(pid: i32, to: &Path) -> Result<(), CtlError> {
-    let link = format!("/proc/{pid}/exe");
-    let program = std::fs::read(&link).map_err(CtlError::file("read", Path::new(&link)))?;
-    Ok(system_files::write_file(to, &program, 0o755, None)?)
 }
 
 fn choose_sqlite_in(path: &Path) -> Result<(), CtlError> {

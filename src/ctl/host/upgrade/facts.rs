@@ -44,8 +44,6 @@ pub(super) struct UpgradeFacts {
     pub(super) running_units: Vec<String>,
     /// Whether the service has taken the legacy node's place already.
     pub(super) is_service_up: bool,
-    /// The process that has the only copy of the legacy program, because the package has its path.
-    pub(super) process_with_program: Option<i32>,
     /// Why a rollback could not bring the legacy node back, if it could not.
     pub(super) rollback_problem: Option<String>,
     /// The paths at which a legacy program hides a packaged one.
@@ -124,7 +122,6 @@ impl UpgradeFacts {
                 && !is_legacy_up(&record, host),
             running_units,
             rollback_problem: None,
-            process_with_program: process_with_program(&record, host),
             shadowing_paths,
             template: LegacyTemplate::read(&record, host),
             is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
@@ -149,11 +146,10 @@ impl UpgradeFacts {
     /// Adds whether the service would start, and whether a rollback would work. An undo does without
     /// these checks: it has nothing to lose by trying.
     pub(super) fn read_checks(&mut self, host: &HostFacts) -> Result<(), CtlError> {
-        let is_kept = self.process_with_program.is_some();
         // A file that has come back is not set aside yet, although the record is complete.
         let mut record = self.record.clone();
         record.is_complete &= self.stage != UpgradeStage::Disturbed;
-        self.rollback_problem = rollback::problem(&record, host, is_kept);
+        self.rollback_problem = rollback::problem(&record, host);
         let is_unmounted = self.record.keeps_unit() && !self.is_new() && self.data.is_none();
         if self.is_service_up || is_unmounted {
             return Ok(());
@@ -200,18 +196,6 @@ fn hidden_variables(service: &Launch, legacy_variables: &[String]) -> Vec<String
 fn is_legacy_up(record: &UpgradeRecord, host: &HostFacts) -> bool {
     let legacy = host.node(&record.legacy.unit);
     legacy.is_some_and(|node| node.is_legacy && node.unit.is_up())
-}
-
-fn process_with_program(record: &UpgradeRecord, host: &HostFacts) -> Option<i32> {
-    let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
-    if !programs::is_packaged_node(&record.legacy.program) || durable::exists(&kept) {
-        return None;
-    }
-    let process = host
-        .running_legacy_node(&record.legacy.unit)?
-        .process
-        .as_ref()?;
-    process.lost_program.as_ref().map(|_| process.pid)
 }
 
 impl LegacyTemplate {

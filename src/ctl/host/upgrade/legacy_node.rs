@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::stage::{UpgradeStage, has_former_config_again, has_legacy_unit_again};
+use super::stage::{UpgradeStage, has_former_config_again, has_legacy_unit_again, is_lost};
 use super::{config, dependencies, running_node, service_choice, set_up};
 use crate::config::legacy::LegacySettings;
 use crate::config::translate::Translation;
@@ -59,7 +59,7 @@ impl NodeToUpgrade {
         }
         let config = record.service.config_file();
         let has_legacy_config = has_former_config_again(record);
-        if has_legacy_config || !durable::exists(&config) {
+        if has_legacy_config || is_lost(&config) {
             node.warnings.push(format!(
                 "{} is written as it was at the upgrade. If you have changed it since, do that again.",
                 config.display()
@@ -100,6 +100,7 @@ impl NodeToUpgrade {
 pub(super) fn translate(node: &FoundNode) -> Result<(Translation, Vec<String>), Refusal> {
     match &node.process {
         Some(process) => running_node::translate(node, process),
+        None if !node.wrapped.is_understood => Err(Refusal::UnknownWrapper(node.unit.name.clone())),
         None => match Translation::of(&node.launch()) {
             Ok(translation) => Ok((translation, Vec::new())),
             Err(error) => Err(Refusal::settings(&node.unit.name, &error)),

@@ -5,7 +5,8 @@
 //!   settings of its unit, and `running_node` corrects the others by what its process does.
 //!   `service_choice` names its successor, `dependencies` places that among the other units, and
 //!   `member` adds what a cluster needs.
-//! - `kept_unit` makes the record of a node that stays in its own unit.
+//! - `kept_unit` makes the record of a node that stays in its own unit. `prepared_unit` lets a restart do
+//!   without this command.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `remote` for all members of a cluster.
@@ -21,6 +22,7 @@ mod legacy_node;
 mod member;
 mod ownership;
 mod plan;
+mod prepared_unit;
 mod remote;
 mod running_node;
 mod sandbox;
@@ -40,6 +42,7 @@ use self::candidates::{
     Upgradable, candidates, require_upgrades_work, without_candidate, without_id,
 };
 use self::facts::UpgradeFacts;
+pub(super) use self::kept_unit::record_of_prepared;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
 use super::cluster::file;
@@ -97,6 +100,15 @@ pub(crate) struct UpgradeOptions {
     /// The packaged units run this before each start and each reload
     #[arg(long, hide = true, value_name = "UNIT")]
     pass_credentials: Option<String>,
+    /// The units of the nightly backup run this first
+    #[arg(long, hide = true, value_name = "UNIT")]
+    prepare_backup: Option<String>,
+    /// The packages run this before they restart a node
+    #[arg(long, hide = true, value_name = "UNIT")]
+    check_unit: Option<String>,
+    /// The packages run this once their files are in place
+    #[arg(long, hide = true)]
+    prepare_units: bool,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -110,6 +122,15 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     }
     if let Some(unit) = &options.pass_credentials {
         return super::service::credentials::pass_to(unit).map(|()| true);
+    }
+    if let Some(unit) = &options.prepare_backup {
+        return super::nightly_backup::prepare(unit);
+    }
+    if let Some(unit) = &options.check_unit {
+        return super::service::print_settings(unit);
+    }
+    if options.prepare_units {
+        return prepared_unit::prepare_all().map(|()| true);
     }
     upgrade(options, json)
 }
@@ -176,7 +197,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             if options.with_others {
                 plan.found.add_fields(json!(member::MemberFacts::default()));
             }
-            return plan.carry_out(consent, json, || to_sqlite::summary(found));
+            return plan.carry_out(consent, json, || to_sqlite::summary(found, &host));
         }
         _ => {
             let units = candidates
@@ -203,12 +224,14 @@ fn replace(
     }
     let mut facts = UpgradeFacts::read(node, host, options.live)?;
     facts.read_checks(host)?;
+    let can_roll_back = facts.rollback_problem.is_none();
     let mut plan = plan::plan(facts, host, !options.with_others)?;
     if options.with_others {
         super::plan::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     }
-    super::setup::nightly_backups::add_to(plan)
-        .carry_out(&options.consent, json, || summary(&record, host))
+    super::setup::nightly_backups::add_to(plan).carry_out(&options.consent, json, || {
+        summary(&record, host, can_roll_back)
+    })
 }
 
 fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
@@ -228,7 +251,7 @@ pub(super) fn after_failed_rollback(unit: &String) -> Result<Vec<Step>, CtlError
     Ok(plan::plan(facts, &host, false)?.steps)
 }
 
-fn summary(record: &UpgradeRecord, host: &HostFacts) -> FactSheet {
+fn summary(record: &UpgradeRecord, host: &HostFacts, can_roll_back: bool) -> FactSheet {
     let service = record.new_unit();
     let mut sheet = FactSheet::new(format!(
         "Done. {service} serves from SQLite on {}.",
@@ -243,6 +266,10 @@ fn summary(record: &UpgradeRecord, host: &HostFacts) -> FactSheet {
     let config = config.display().to_string();
     let fields = json!({"service": service, "listen": record.listen, "config": config});
     sheet.add("settings", &config, fields);
+    if !can_roll_back {
+        sheet.add_fields(json!({"rollback": null}));
+        return sheet;
+    }
     let mut rollback = host.command_for("rollback", &record.legacy.unit);
     if record.listed_members() > 1 {
         "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);

@@ -8,8 +8,6 @@
 //!   are aside.
 //! - A rollback can undo all that was done. So the record is saved before any other change.
 
-use std::path::Path;
-
 use serde_json::json;
 
 use super::config::ConfigOrigin;
@@ -56,10 +54,6 @@ pub(super) fn plan(
         );
         plan.add(FileStep::save(&record, false, &purpose));
         plan.add(FileStep::guard(&record.legacy.unit));
-        if let Some(pid) = facts.process_with_program {
-            let to = kept_name(Path::new(NODE_PROGRAM));
-            plan.add(FileStep::KeepProgram { pid, to });
-        }
         if let Some(kept) = &record.kept_unit {
             change_program(&mut plan, &facts, kept);
         } else {
@@ -303,7 +297,7 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
             plan.add(FileStep::set_aside(file));
         }
     }
-    remove_rollback_files(plan, facts);
+    remove_former_drop_ins(plan, facts);
     // An unfinished rollback has set the operator's drop-ins for the service aside.
     for aside in files.in_dir(&drop_ins::dir_of(&service)) {
         if let Some(former) = aside
@@ -356,7 +350,7 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
 fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
     let unit = &facts.record.legacy.unit;
     plan.add(UnitStep::Stop(unit.clone()));
-    remove_rollback_files(plan, facts);
+    remove_former_drop_ins(plan, facts);
     // An unfinished rollback may have left the files half exchanged, on a disk that is not mounted now.
     if facts.stage == UpgradeStage::Unfinished {
         plan.add_all(Step::start_without_node(unit));
@@ -385,11 +379,13 @@ fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
     plan.add(FileStep::remove_guard(unit));
 }
 
-fn remove_rollback_files(plan: &mut Plan, facts: &UpgradeFacts) {
+/// Removes what a rollback, or the package, has added to the legacy unit.
+fn remove_former_drop_ins(plan: &mut Plan, facts: &UpgradeFacts) {
     let unit = &facts.record.legacy.unit;
     for path in [
         drop_ins::on_sqlite_file(unit),
         drop_ins::on_sqlite_variables_file(unit),
+        drop_ins::prepared_unit_file(unit),
     ] {
         if facts.files.has(&path) {
             plan.add(FileStep::remove(path));

@@ -80,8 +80,8 @@ pub(super) fn warnings(node: &FoundNode, record: &UpgradeRecord, facts: &HostFac
     let service = record.service.unit();
     if record.service.instance.is_some() {
         warnings.push(format!(
-            "This node becomes {service}. The nightly backup, and aspenctl without --endpoint {}, use \
-             aspen-node.service, and so not this node.",
+            "This node becomes {service}. Without --endpoint {}, aspenctl asks aspen-node.service, and so not \
+             this node.",
             record.listen
         ));
     } else if !record.shares_unit_name() && facts.node(&service).is_some_and(is_unused_default_node)

@@ -84,7 +84,8 @@ pub(super) fn require_movable(node: &FoundNode) -> Result<(), Refusal> {
             "that unit has a network namespace of its own",
         ));
     }
-    if hooks::change_mounts(&node.unit.settings(), "Exec") && is_below_mount_point(&data_dir) {
+    if hooks::change_mounts(&node.unit.settings(), "Exec") && mount_point_above(&data_dir).is_some()
+    {
         return Err(Refusal::needs_own_unit(
             unit,
             "the commands of that unit seem to mount or unmount the data",
@@ -93,12 +94,13 @@ pub(super) fn require_movable(node: &FoundNode) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn is_below_mount_point(dir: &Path) -> bool {
-    let mounts = Process::myself().and_then(|process| process.mountinfo());
-    mounts.into_iter().flatten().any(|mount| {
-        let point = mount.mount_point.to_string_lossy().replace("\\040", " ");
-        point != "/" && dir.starts_with(point)
-    })
+/// The nearest one, unless that is the root.
+pub(super) fn mount_point_above(dir: &Path) -> Option<String> {
+    let mounts = Process::myself().ok()?.mountinfo().ok()?.into_iter();
+    mounts
+        .map(|mount| mount.mount_point.to_string_lossy().replace("\\040", " "))
+        .filter(|point| point != "/" && dir.starts_with(point))
+        .max()
 }
 
 /// Each start takes the data directory back, but `systemd-tmpfiles` may also run beside the node.

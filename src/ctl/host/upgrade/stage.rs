@@ -7,6 +7,7 @@ use super::to_sqlite;
 use crate::config::values::Backend;
 use crate::config::{rewrite, translate};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
@@ -36,9 +37,14 @@ pub(super) fn is_disturbed(record: &UpgradeRecord, facts: &HostFacts) -> bool {
                 || require_usable_config(node).is_err())
     };
     has_legacy_unit_again(record, facts)
-        || !durable::exists(&config)
+        || is_lost(&config)
         || has_former_config_again(record)
             && facts.node(&record.new_unit()).is_some_and(cannot_start)
+}
+
+/// Whether a configuration file is missing or empty.
+pub(super) fn is_lost(config: &Path) -> bool {
+    !durable::exists(config) || read_text(config).is_some_and(|text| text.trim().is_empty())
 }
 
 /// Whether the service has a legacy configuration file, or the one that the upgrade has set aside.

@@ -47,7 +47,6 @@ fn untouched(record: &str) -> UpgradeFacts {
         drop_in: String::new(),
         running_units: vec![record.legacy.unit.clone(), NETWORK.into()],
         is_service_up: false,
-        process_with_program: None,
         rollback_problem: None,
         shadowing_paths: vec![LEGACY_PROGRAM.into()],
         template: LegacyTemplate::default(),
@@ -120,7 +119,7 @@ fn a_kept_unit_gets_a_drop_in_while_it_is_guarded_and_nothing_else() {
 
 #[test]
 fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
-    let cases: [(&str, Change, &[&str], &[&str]); 9] = [
+    let cases: [(&str, Change, &[&str], &[&str]); 8] = [
         (
             "kv-upgraded",
             |_| {},
@@ -137,12 +136,6 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
             "kv-upgraded",
             |facts| facts.running_units = vec!["aspen-node.service".into()],
             &["Start network", "Stop aspen-node", "Stop kv"],
-            &[],
-        ),
-        (
-            "kv-upgraded",
-            |facts| facts.process_with_program = Some(7),
-            &["KeepProgram", "Stop kv"],
             &[],
         ),
         (

@@ -6,42 +6,36 @@
 mod program;
 mod variables;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use self::program::Program;
+pub(super) use self::program::readiness_lines;
 use super::config::{ConfigOrigin, ServiceConfig};
 use super::legacy_node::{self, NodeToUpgrade};
 use super::{directives, set_up};
 use crate::config::launch::Launch;
 use crate::config::rewrite::{NewSetting, with_settings};
-use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::dialled;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{self, drop_ins};
+use crate::ctl::host::service::drop_ins;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
-use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::{names, shell_quote};
 
 const NO_FILE: &str = "/dev/null";
 const BACKEND_FLAG: &str = "--storage-backend";
 
 pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, CtlError> {
-    let owner = service::owner()?;
     set_up::require_ordinary(node)?;
     let (translation, mut warnings) = legacy_node::translate(node)?;
     let mut record = legacy_node::first_record(node, &translation)?;
-    let own_files = node
-        .unit
-        .files()
-        .filter(|file| !drop_ins::is_generated(file));
-    let settings = UnitSettings::read(own_files).located_at(node.unit.file.as_ref());
+    let settings = own_settings(node);
     if let Some(reason) = problem_of_unit(node, &record, &settings) {
         return Err(Refusal::cannot_keep(&node.unit.name, &reason).into());
     }
@@ -65,7 +59,44 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     {
         warnings.push("A hook asks for /node-info, which this release refuses. Change it to /health, or the start may fail.".to_owned());
     }
-    warnings.push(how_to_operate(node, &record, owner));
+    warnings.push(how_to_operate(node, &record));
+    keep(&mut record, kept, program, &translation)?;
+    Ok(NodeToUpgrade::new(node, record, translation, warnings))
+}
+
+/// The record that an upgrade would have left of a unit which the package has prepared instead. If its
+/// rollback fails, the undo gives it the drop-in of a kept unit, with the same lines.
+pub(in crate::ctl::host) fn record_of_prepared(
+    node: &FoundNode,
+) -> Result<UpgradeRecord, CtlError> {
+    let (translation, _) = legacy_node::translate(node)?;
+    let mut record = legacy_node::first_record(node, &translation)?;
+    let drop_in = UnitSettings::read([&drop_ins::prepared_unit_file(&node.unit.name)]);
+    // Both drop-ins have the check of the program.
+    let lines = drop_in.0.iter().filter(|it| it.name != "ExecStartPre");
+    let kept = KeptUnit {
+        lines: lines.map(ToString::to_string).collect(),
+        variables: variables::for_sqlite(),
+        files_with_flag: Vec::new(),
+    };
+    let program = Program::of(node, &own_settings(node))?;
+    keep(&mut record, kept, program, &translation)?;
+    record.is_complete = true;
+    Ok(record)
+}
+
+fn own_settings(node: &FoundNode) -> UnitSettings {
+    let files = node.unit.files();
+    UnitSettings::read(files.filter(|file| !drop_ins::is_generated(file)))
+        .located_at(node.unit.file.as_ref())
+}
+
+fn keep(
+    record: &mut UpgradeRecord,
+    kept: KeptUnit,
+    program: Program,
+    translation: &Translation,
+) -> Result<(), CtlError> {
     let mut expected = vec![
         NewSetting::number("node.id", record.node_id),
         NewSetting::path("node.data_dir", &record.data_dir),
@@ -76,7 +107,7 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     record.legacy.program = program.path;
     record.version = KEPT_UNIT_VERSION;
     record.kept_unit = Some(kept);
-    Ok(NodeToUpgrade::new(node, record, translation, warnings))
+    Ok(())
 }
 
 fn problem_of_unit(
@@ -145,7 +176,7 @@ fn files_with_flag(node: &FoundNode, host: &HostFacts) -> Result<Vec<PathBuf>, R
 }
 
 /// What the node does without, and the options that other commands need for it.
-fn how_to_operate(node: &FoundNode, record: &UpgradeRecord, backup_user: FileOwner) -> String {
+fn how_to_operate(node: &FoundNode, record: &UpgradeRecord) -> String {
     let unit = shell_quote::word(&node.unit.name);
     let address = dialled(record.listen);
     let mut aspenctl = format!("aspenctl --endpoint {address}");
@@ -153,17 +184,13 @@ fn how_to_operate(node: &FoundNode, record: &UpgradeRecord, backup_user: FileOwn
         .process
         .as_ref()
         .is_some_and(|process| process.has_own_network);
-    let backups = if has_own_network {
+    if has_own_network {
         aspenctl = format!("nsenter -n -t $(systemctl show -P MainPID {unit}) {aspenctl}");
-        "The nightly backup cannot reach the node's network.".to_owned()
-    } else if address_of_nightly_backup(backup_user) != Some(address) {
-        format!(
-            "The nightly backup misses this node until you set ASPENCTL_ENDPOINTS={address} in /etc/default/aspen-node."
-        )
-    } else if UnitFacts::of("aspen-backup.timer").is_ok_and(|timer| timer.is_enabled) {
-        "The nightly backup covers this node.".to_owned()
+    }
+    let backups = if UnitFacts::of("aspen-backup.timer").is_ok_and(|timer| timer.is_enabled) {
+        "The nightly backup covers this node."
     } else {
-        "There is no nightly backup until you enable aspen-backup.timer.".to_owned()
+        "There is no nightly backup until you enable aspen-backup.timer."
     };
     format!(
         "In its own unit, the node does without the packaged sandbox, watchdog and log file, and you restart it \
@@ -171,16 +198,6 @@ fn how_to_operate(node: &FoundNode, record: &UpgradeRecord, backup_user: FileOwn
          {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit}; {}; systemctl start {unit}",
         shell_quote::repair(&record.data_dir)
     )
-}
-
-/// A backup that may not read the packaged configuration asks the default address.
-fn address_of_nightly_backup(user: FileOwner) -> Option<SocketAddr> {
-    let mut file = Path::new(DEFAULT_FILE);
-    if !durable::metadata(file).is_ok_and(|found| FileOwner::of(&found).uid == user.uid) {
-        file = Path::new(NO_FILE);
-    }
-    let loaded = LoadedConfig::of_local_node([], file).ok()?;
-    Some(dialled(loaded.settings.http.listen))
 }
 
 /// The settings that the checks expect of the node. Its own files may exist only while its unit runs.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::variables;
 use crate::config::launch::Launch;
+use crate::config::legacy_unit;
 use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::facts::{hooks, programs, wrapper};
 use crate::ctl::host::refusal::Refusal;
@@ -81,6 +82,8 @@ impl Program {
         launch
             .variables
             .retain(|name, _| !unknown_variables.contains(name));
+        // The upgrade removes the drop-in that sets it.
+        launch.variables.remove(legacy_unit::VARIABLE);
         Ok(Self {
             path,
             launch,
@@ -127,15 +130,7 @@ impl Program {
             lines.extend(["ExecStart=".to_owned(), format!("ExecStart={command}")]);
         }
         if self.command.is_some() && trial::can_report_readiness(unit, settings) {
-            lines.extend(["Type=notify", "NotifyAccess=main"].map(str::to_owned));
-            // The node ends its own start if that hangs, but only the unit's limit ends a hook. A migration
-            // extends that limit.
-            if hooks::AT_START
-                .iter()
-                .all(|hook| settings.last(hook).is_none())
-            {
-                lines.push("TimeoutStartSec=infinity".to_owned());
-            }
+            lines.extend(notify_lines(settings, "main"));
         } else {
             warnings.push(format!(
                 "systemctl start {unit} will not wait until the node is ready."
@@ -143,6 +138,43 @@ impl Program {
         }
         Ok(lines)
     }
+}
+
+/// The lines with which `systemctl start` waits until the node serves, if the node can tell systemd so.
+pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<String> {
+    let settings = node.unit.settings();
+    let launch = node.launch();
+    // A wrapper that drops this variable also drops the one with the address for notifications.
+    let has_variables = launch.variables.contains_key("INVOCATION_ID");
+    let is_understood = node.process.is_some()
+        || launch
+            .arguments
+            .first()
+            .is_some_and(|word| node.wrapped.program.file_name() == Path::new(word).file_name());
+    let is_simple = settings
+        .last("Type")
+        .is_none_or(|it| ["simple", "exec", "idle"].contains(&it.value.as_str()));
+    if has_variables
+        && is_understood
+        && is_simple
+        && trial::can_report_readiness(&node.unit.name, &settings)
+    {
+        return notify_lines(&settings, "all");
+    }
+    Vec::new()
+}
+
+fn notify_lines(settings: &UnitSettings, access: &str) -> Vec<String> {
+    let mut lines = vec!["Type=notify".to_owned(), format!("NotifyAccess={access}")];
+    // The node ends its own start if that hangs, but only the unit's limit ends a hook. A migration
+    // extends that limit.
+    if hooks::AT_START
+        .iter()
+        .all(|hook| settings.last(hook).is_none())
+    {
+        lines.push("TimeoutStartSec=infinity".to_owned());
+    }
+    lines
 }
 
 /// The prefixes and the arguments of a unit's command, as they are written.

@@ -28,6 +28,14 @@ pub(super) fn unknown(launch: &Launch) -> Vec<String> {
     variables.into_keys().collect()
 }
 
+/// A wrapper may set the short name again, and the long one overrides it.
+pub(super) fn for_sqlite() -> BTreeMap<String, String> {
+    let names = ["ASPEN_STORAGE_BACKEND", "ASPEN_CLUSTER__STORAGE_BACKEND"];
+    names
+        .map(|name| (name.to_owned(), "sqlite".to_owned()))
+        .into()
+}
+
 /// As few as possible, because each would silently override a later change of the operator's settings.
 pub(super) fn choose(
     launch: &Launch,
@@ -47,10 +55,7 @@ pub(super) fn choose(
             .clone()
             .map(|(name, value)| (name.to_owned(), value)),
     );
-    // A wrapper may set the short name again, and the long one overrides it.
-    for name in ["ASPEN_STORAGE_BACKEND", "ASPEN_CLUSTER__STORAGE_BACKEND"] {
-        chosen.insert(name.to_owned(), "sqlite".to_owned());
-    }
+    chosen.extend(for_sqlite());
     if record.legacy.config_file.is_none() {
         // The default file is the packaged service's.
         chosen.insert("ASPEN_CONFIG".to_owned(), NO_FILE.to_owned());
