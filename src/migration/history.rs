@@ -225,6 +225,18 @@ pub(super) fn last_backup(dir: &DataDir) -> Option<(u64, PathBuf)> {
     })
 }
 
+/// Whether `dir` has the data of a legacy node, as far as its files tell: such a node has run there, or the
+/// data is or was on redb.
+pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
+    let tail = read_tail(&dir.history()).unwrap_or_default();
+    let mut records = tail
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Record>(line).ok());
+    durable::exists(&dir.legacy_metadata())
+        || durable::exists(&dir.redb())
+        || records.any(|record| record.from == backend_name(Kind::Redb))
+}
+
 fn is_in(lines: &str, record: &Record) -> bool {
     lines
         .lines()
@@ -325,5 +337,24 @@ mod tests {
         let text = std::fs::read_to_string(&history).unwrap();
         assert_eq!(text.lines().count(), 20_001);
         assert!(text.starts_with(&older));
+    }
+
+    #[test]
+    fn a_migration_from_redb_shows_legacy_data_and_a_restore_does_not() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(temporary.path());
+        for (id, from, expected) in [
+            ("1", "sqlite", false),
+            ("2", "redb", true),
+            ("3", "sqlite", true),
+        ] {
+            let record = Record {
+                id: id.into(),
+                from: from.into(),
+                ..sample_record()
+            };
+            append_once(&dir.history(), &record).unwrap();
+            assert_eq!(has_legacy_data(&dir), expected, "{id}");
+        }
     }
 }

@@ -8,13 +8,14 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{NodeArguments, api_protection};
+use super::{NodeArguments, api_protection, own_credentials};
 use crate::config::LoadedConfig;
 use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
 use crate::config::values::Protection;
 use crate::format::wire::member_settings::ApiProtection;
 use crate::fs::{durable, names};
 use crate::http::ListenerAccess;
+use crate::migration::history;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
 use crate::raft::Node;
@@ -58,6 +59,9 @@ impl Configuration {
                  To open them to legacy clients again, remove {} and restart the node",
                 marker.display()
             );
+        }
+        if history::has_legacy_data(&names::DataDir::new(&loaded.settings.node.data_dir)) {
+            access.set_has_legacy_data();
         }
         let protection = api_protection::summarize(http, &access);
         Self {
@@ -109,6 +113,16 @@ impl Configuration {
         }
         let http = self.reload_certificate(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
+        if let Err(error) = own_credentials::require_current(&loaded) {
+            tracing::error!(
+                target: "aspen::service::reload",
+                MESSAGE_ID = events::NOT_RELOADED,
+                ASPEN_CONFIG = file,
+                "Reloaded only in part. {error}"
+            );
+            let others = http.err().into_iter().chain(peers.err());
+            return others.chain([error.to_string()]).collect();
+        }
         let log_file = match self.loaded.settings.log.file {
             Some(_) if is_log_reopened => ", log file",
             _ => "",

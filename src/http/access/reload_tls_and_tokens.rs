@@ -1,7 +1,7 @@
 //! The protection of the API, which can change while the node serves: TLS, tokens, limits.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
@@ -15,6 +15,7 @@ struct AccessRules {
     tls: Option<ListenerTls>,
     auth: Auth,
     max_connections: AtomicUsize,
+    has_legacy_data: AtomicBool,
 }
 
 impl ListenerAccess {
@@ -35,6 +36,7 @@ impl ListenerAccess {
             tls,
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
+            has_legacy_data: AtomicBool::default(),
         }));
         access.0.auth.set(settings);
         access.set_limit(settings);
@@ -57,6 +59,15 @@ impl ListenerAccess {
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         self.0.max_connections.store(limit, Ordering::Relaxed);
+    }
+
+    /// Records that the node's data comes from a legacy node, whose clients it then serves.
+    pub(crate) fn set_has_legacy_data(&self) {
+        self.0.has_legacy_data.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_legacy_data(&self) -> bool {
+        self.0.has_legacy_data.load(Ordering::Relaxed)
     }
 
     /// `http` or `https`.

@@ -16,6 +16,7 @@ pub(super) enum TokenRole {
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
+    /// Another machine, or a request under a foreign `Host`: see [`allows_any_host`].
     Remote,
     /// Any user of this machine.
     Local,
@@ -112,6 +113,25 @@ fn is_legacy_access(permission: Permission<'_>) -> bool {
             | Permission::Monitor
             | Permission::LegacyStatus
     )
+}
+
+/// Whether a listener on loopback serves `path` under any `Host`. `permission` is what the path needs, and
+/// the request must still have it.
+///
+/// The legacy release did not check `Host`, so a proxy before it may send any. A web page can do the same
+/// by DNS rebinding. So this holds only for a node that `has_legacy_data`, and only for the routes for
+/// keys and monitoring: the page gains nothing that it could not do to the legacy node.
+pub(crate) fn allows_any_host(
+    has_legacy_data: bool,
+    path: &str,
+    permission: Option<Permission<'_>>,
+) -> bool {
+    let is_legacy_route = matches!(path, "/health" | "/metrics")
+        || matches!(
+            permission,
+            Some(Permission::GetOrPut | Permission::LegacyStatus)
+        );
+    has_legacy_data && is_legacy_route
 }
 
 /// What a request needs.

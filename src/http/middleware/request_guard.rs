@@ -11,7 +11,7 @@ use super::path_permissions::required_permission;
 use super::version_prefix;
 use crate::http::access::authorization::{Caller, basic_password, bearer_token};
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
-use crate::http::access::rights::{Origin, Permission};
+use crate::http::access::rights::{Origin, Permission, allows_any_host};
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::error::refusal_for;
@@ -101,9 +101,12 @@ impl RequestGuard {
         version_prefix::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
         let is_local = |host: &Option<String>| host.as_deref().is_some_and(is_loopback);
-        if self.local_only && !hosts.iter().all(is_local) {
-            let message =
-                "the Host header names neither this machine's loopback address nor localhost";
+        let has_foreign_host = self.local_only && !hosts.iter().all(is_local);
+        let path = request.uri().path();
+        let permission = required_permission(request.method(), path);
+        if has_foreign_host && !allows_any_host(self.access.has_legacy_data(), path, permission) {
+            let message = "the Host header names neither this machine's loopback address nor \
+                           localhost; a proxy must send Host: localhost";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
         if is_cross_site(&hosts, request.headers()) {
@@ -111,7 +114,6 @@ impl RequestGuard {
                            Host must send the original value in X-Forwarded-Host";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
-        let path = request.uri().path();
         if self.over_the_limit && !PROBES.contains(&path) {
             let message = "the node has reached its connection limit; try again";
             return Err(ApiError::new(Code::TooManyConnections, message));
@@ -145,16 +147,21 @@ impl RequestGuard {
         let token = password.as_deref().or(bearer_token(request.headers()));
         // A proxy's socket says nothing about its client. But a listener on loopback has no other way
         // in, so an operator who puts a proxy there means to open the keys.
-        let direct_peer = self.local_peer.filter(|_| !is_forwarded(request.headers()));
+        let direct_peer = if is_forwarded(request.headers()) {
+            None
+        } else {
+            self.local_peer
+        };
         let is_on_loopback = self.listening.ip().to_canonical().is_loopback();
-        let origin = match is_on_loopback || direct_peer.is_some() {
-            true => Origin::Local,
-            false => Origin::Remote,
+        let origin = if !has_foreign_host && (is_on_loopback || direct_peer.is_some()) {
+            Origin::Local
+        } else {
+            Origin::Remote
         };
         let caller = self.access.auth().caller(token, origin);
         let is_probe = is_aspenctl_probe(request) || is_of_status_page(request);
         let mut owner_check = None;
-        match (required_permission(request.method(), path), direct_peer) {
+        match (permission, direct_peer) {
             (Some(permission), Some(peer)) if caller.must_be_owner_for(permission) => {
                 owner_check = Some(Box::new(OwnerCheck {
                     peer,

@@ -187,3 +187,38 @@ fn every_route_needs_its_token_and_refuses_other_sites() {
         }
     }
 }
+
+/// Regression: behind nginx with `Host $host`, every legacy client got 403 after the upgrade.
+#[test]
+fn a_former_legacy_node_serves_its_clients_under_any_host_and_nothing_else() {
+    let installation = recorded::Installation::unpack("sqlite");
+    let mut node = installation.node(1).start();
+    let address = node.ready();
+    wait_until_ready(address);
+    let ask = |method, path: &str, body: Value| {
+        // An absolute target names the host, too.
+        let target = format!("http://kv.example.org{path}");
+        send(address, method, &target, &body.to_string())
+    };
+    let set = json!({"command": {"Set": {"key": "a", "value": "1"}}});
+    assert_eq!(ask("POST", "/write", set).status, 200);
+    assert_eq!(
+        ask("POST", "/read", json!({"key": "a"})).json()["value"],
+        "1"
+    );
+    let foreign = |method, path| request(address, method, path, &[("Host", "kv.example.org")]);
+    for path in ["/health", "/metrics", "/leader", "/api/kv/a"] {
+        assert_eq!(foreign("GET", path).status, 200, "{path}");
+    }
+    for (method, path) in [
+        ("DELETE", "/api/kv/a"),
+        ("GET", "/api/keys"),
+        ("GET", "/admin/backup"),
+        ("POST", "/trigger-snapshot"),
+    ] {
+        assert_eq!(foreign(method, path).status, 403, "{path}");
+    }
+    let with_ttl = ask("PUT", "/api/kv/a", json!({"value": "2", "ttl": 1}));
+    assert_eq!(with_ttl.status, 401, "{with_ttl:?}");
+    node.stop().with(0);
+}
