@@ -4,6 +4,7 @@ use super::Lifecycle;
 use super::error::NodeError;
 use super::migration::advice;
 use super::progress::StartStage;
+use crate::config::cluster_record::ClusterRecord;
 use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
 use crate::telemetry::{self, Chain};
@@ -20,6 +21,7 @@ impl Lifecycle {
     pub(super) fn report_failure(&self, error: &NodeError) -> Exit {
         let dir = self.data_dir();
         let text = advice::for_ended_node(error, &dir, self.settings());
+        let exit = self.exit_for(error);
         let log = &self.settings().log;
         // Commands cannot be copied from a message that the log has folded into one line.
         let is_printed = error.has_lines_to_copy() && telemetry::folds_lines(log);
@@ -31,7 +33,7 @@ impl Lifecycle {
         tracing::error!(
             target: "aspen::service::start_order",
             MESSAGE_ID = error.message_id(),
-            ASPEN_EXIT = error.exit().code(),
+            ASPEN_EXIT = exit.code(),
             ASPEN_DATA_DIR = %dir.path().display(),
             ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
             ASPEN_PHASE = self.failed_in.map(StartStage::name),
@@ -42,6 +44,18 @@ impl Lifecycle {
             telemetry::print_failure("aspen-node", error);
         }
         self.notify.failed(&format!("Failed: {text}"));
-        error.exit()
+        exit
+    }
+
+    /// What is wrong with a bare mount point passes when the disk is mounted, so the service manager should
+    /// try again.
+    fn exit_for(&self, error: &NodeError) -> Exit {
+        let loaded = &self.configuration.loaded;
+        let lacks_disk =
+            || ClusterRecord::read(loaded).is_some_and(|it| it.missing_mount(loaded).is_some());
+        match error.exit() {
+            Exit::Data | Exit::Permission if lacks_disk() => Exit::TemporaryFailure,
+            exit => exit,
+        }
     }
 }

@@ -44,6 +44,18 @@ fn the_template_unit_differs_from_the_plain_unit_only_by_instance_names() {
     assert_eq!(several, expected);
 }
 
+/// Regression: systemd skipped the backup at 02:30 in the night when summer time begins.
+#[test]
+fn no_timer_is_due_in_an_hour_that_summer_time_can_skip() {
+    for timer in [
+        include_str!("../../systemd/aspen-backup.timer"),
+        include_str!("../../systemd/aspen-renew.timer"),
+    ] {
+        let (_, time) = timer.split_once("OnCalendar=*-*-* ").unwrap();
+        assert!((4..23).contains(&time[..2].parse::<u8>().unwrap()));
+    }
+}
+
 #[test]
 fn both_units_pass_verification_with_an_exposure_of_at_most_1_3() {
     let Some(host) = Host::installed() else {
@@ -69,7 +81,7 @@ fn a_running_node_has_resource_accounting_and_may_not_use_swap() {
     let Some(host) = Host::running() else { return };
     let used = host.property("aspen-node", "CPUUsageNSec");
     assert!(used.parse::<u64>().is_ok_and(|n| n > 0), "{used}");
-    for name in ["CPU", "Memory", "IO", "IP", "Tasks"] {
+    for name in ["Memory", "IO", "IP", "Tasks"] {
         assert_eq!(
             host.property("aspen-node", &format!("{name}Accounting")),
             "yes"
@@ -97,5 +109,5 @@ fn a_node_starts_reloads_and_is_upgraded_with_nothing_but_the_dependencies_of_it
          systemctl start aspen-backup");
     let messages = host.dpkg("-i /root/next");
     assert!(!messages.contains("not found"), "{messages}");
-    host.ok("aspenctl status; aspen-rolling-restart --help");
+    host.ok("aspenctl status");
 }

@@ -95,7 +95,8 @@ fn without_a_configuration_file_the_record_is_kept_wherever_the_node_may_write()
         "STATE_DIRECTORY",
         "LOGS_DIRECTORY",
     ] {
-        let (machine, place) = (Machine::new(), quick_scratch());
+        let machine = Machine::new();
+        let place = quick_scratch();
         let launch = || {
             let launch = node_on(&machine.data).env("ASPEN_CONFIG", "/dev/null");
             launch
@@ -110,7 +111,8 @@ fn without_a_configuration_file_the_record_is_kept_wherever_the_node_may_write()
 
 #[test]
 fn a_trial_in_the_default_directory_leaves_no_record_and_begins_again_when_that_is_deleted() {
-    let (clone, home) = (quick_scratch(), quick_scratch());
+    let clone = quick_scratch();
+    let home = quick_scratch();
     let launch = || {
         let launch = bare_node()
             .arguments(["--http-addr", "127.0.0.1:0"])
@@ -154,7 +156,8 @@ fn the_copy_that_a_move_to_another_disk_has_left_under_the_mount_point_is_refuse
     if !is_root("a mounted disk") {
         return;
     }
-    let (machine, disk) = (Machine::new(), Disk::tmpfs(256 << 20));
+    let machine = Machine::new();
+    let disk = Disk::tmpfs(256 << 20);
     store(machine.launch(), "old");
     let copied = Command::new("cp")
         .arg("-a")
@@ -165,7 +168,9 @@ fn the_copy_that_a_move_to_another_disk_has_left_under_the_mount_point_is_refuse
     let mounted = disk.bind("data", &machine.data);
     store(machine.launch(), "new");
     drop(mounted);
-    assert!(refusal(machine.launch()).contains("not mounted"));
+    // With this code, systemd tries again.
+    let refused = machine.launch().start().end().with(75).log;
+    assert!(refused.contains("not mounted"), "{refused}");
     let _mounted = disk.bind("data", &machine.data);
     assert_eq!(stored(machine.launch()).unwrap(), "new");
 }
