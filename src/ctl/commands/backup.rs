@@ -57,7 +57,7 @@ pub(crate) struct BackupOptions {
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// If the node's disk is too full for another backup, first remove the oldest ones, but never the
+    /// If the directory's disk is too full for another backup, first remove the oldest ones, but never the
     /// newest
     #[arg(long, requires = "keep")]
     make_room: bool,
@@ -82,9 +82,6 @@ pub(crate) fn backup(
         (options.path.clone(), stream(client, options)?)
     } else {
         let (path, file) = create_temporary(options)?;
-        if options.make_room {
-            make_room(client, &options.path, &earlier)?;
-        }
         let made = complete(&path, file, |file, temporary| {
             make(client, options, file, temporary)
         })?;
@@ -315,9 +312,16 @@ fn download(
         let dir = durable::parent(path);
         let disk = NodeDisk::fetch(client, endpoint)
             .filter(|disk| options.keep.is_some() || disk.holds(dir));
-        if let Some(Err(error)) = disk.as_ref().map(|disk| disk.require_room_for_copy(dir)) {
-            failures.push(error);
-            continue;
+        // Only a backup that is likely to be good may take the place of older ones.
+        let may_make_room = options.make_room && read.is_ok();
+        if let Some(disk) = &disk {
+            if may_make_room && disk.holds(dir) {
+                make_room(disk, dir, disk.missing_for_backup(dir))?;
+            }
+            if let Err(error) = disk.require_room_for_copy(dir) {
+                failures.push(error);
+                continue;
+            }
         }
         let mut response = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
             Ok(response) => response,
@@ -328,7 +332,11 @@ fn download(
         };
         let length = response.body().content_length();
         if let Some(disk) = &disk {
-            disk.require_room_in(dir, length.unwrap_or(0))?;
+            let length = length.unwrap_or(0);
+            if may_make_room {
+                make_room(disk, dir, space::missing_for_file(dir, length))?;
+            }
+            disk.require_room_in(dir, length)?;
         }
         let bar = progress::bytes(length);
         let body = response.body_mut().with_config().limit(u64::MAX).reader();
@@ -452,18 +460,15 @@ fn prune<T: Ord>(
     Ok(old)
 }
 
-/// Removes as many of the `earlier` backups in `dir` as the next one needs, from the oldest on. The newest
-/// intact one stays. Without this, old backups on a full disk would prevent every new one.
-fn make_room(client: &Client, dir: &Path, earlier: &[PathBuf]) -> Result<(), CtlError> {
-    let Some(disk) = NodeDisk::fetch(client, &client.endpoints()[0]).filter(|disk| disk.holds(dir))
-    else {
-        return Ok(());
-    };
-    let mut missing = disk.missing_for_backup(dir);
-    if missing == 0 || !disk.is_healthy {
+/// Frees the `missing` bytes in `dir` by removing backups of the node's cluster, from the oldest on. The
+/// newest intact one stays. Without this, old backups on a full disk would prevent every new one.
+fn make_room(node: &NodeDisk, dir: &Path, mut missing: u64) -> Result<(), CtlError> {
+    if missing == 0 || !node.is_healthy {
         return Ok(());
     }
-    let backups = newest_first(earlier, |path| last_entry_of(path, disk.cluster.as_deref()));
+    let backups = newest_first(&backups_in(dir), |path| {
+        last_entry_of(path, node.cluster.as_deref())
+    });
     let Some(intact) = backups
         .iter()
         .position(|path| verify_backup::read_all(path).is_ok())

@@ -324,3 +324,34 @@ fn backups_on_the_disk_of_the_node_leave_it_room_for_writes() {
         0,
     );
 }
+
+#[test(slow)]
+fn old_backups_make_room_on_a_disk_of_their_own_but_the_last_intact_one_stays() {
+    if !common::disk::is_root("a small disk") {
+        return;
+    }
+    let (cluster, disk) = (single_node(), common::disk::Disk::tmpfs(3584 << 10));
+    (0..5).for_each(|key| _ = put(cluster.address(1), &key.to_string(), &"v".repeat(200_000)));
+    let dir = disk.path().join("backups");
+    std::fs::create_dir(&dir).unwrap();
+    let nightly = ["backup", dir.to_str().unwrap(), "--keep=7", "--make-room"];
+    for night in 0..5 {
+        put(cluster.address(1), "night", &night.to_string());
+        printed(&ctl(&cluster, &[1], &nightly, ""), 0);
+    }
+    let kept = listing(&dir);
+    assert_eq!(kept.len(), 3, "{kept:?}");
+
+    // Only the oldest one is left intact.
+    let night = "SELECT value FROM state_machine_kv WHERE key = 'night'";
+    for name in &kept {
+        if common::read::query(&dir.join(name), night) != [["2"]] {
+            let mut bytes = std::fs::read(dir.join(name)).unwrap();
+            let in_value = bytes.windows(64).position(|it| it == [b'v'; 64]).unwrap();
+            bytes[in_value + 32] ^= 1;
+            std::fs::write(dir.join(name), bytes).unwrap();
+        }
+    }
+    printed(&ctl(&cluster, &[1], &nightly, ""), 74);
+    assert_eq!(listing(&dir), kept);
+}

@@ -13,6 +13,15 @@ use crate::ctl::error::CtlError;
 use crate::fs::reserve::volume;
 use crate::os::exit::Exit;
 
+/// A margin for what is written after the download, such as the record of its contents.
+const OVERHEAD_BYTES: u64 = 128 << 10;
+
+/// The bytes to free in `dir` for a download of this `length`, on whichever file system it is.
+pub(super) fn missing_for_file(dir: &Path, length: u64) -> u64 {
+    let needed = length.saturating_add(OVERHEAD_BYTES);
+    volume(dir).map_or(0, |(free, _)| needed.saturating_sub(free))
+}
+
 /// The file system of a node's data directory, as the node reports it.
 pub(super) struct NodeDisk {
     size: u64,
