@@ -46,14 +46,16 @@ const LEGACY_UNIT_NOTE: &str = "if the node's unit still starts the legacy progr
     program ignores the backend in the configuration file, and can lose writes when it starts on redb. \
     To start this release on the converted data instead, run: aspenctl upgrade";
 
-/// A flag that SIGTERM, SIGINT and SIGHUP set. The conversion sees it and stops. If it has not
-/// stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe: the
-/// source is only read. An unfinished file has a reserved name, and the next run replaces that
-/// file.
+/// A flag that SIGTERM, SIGINT and, except under `nohup`, SIGHUP set. The conversion sees it and stops.
+/// If it has not stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe:
+/// the source is only read. An unfinished file has a reserved name, and the next run replaces that file.
 #[must_use]
 pub fn stop_on_signals() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT, SIGHUP] {
+        if signal == SIGHUP && threads::is_ignored(signal) {
+            continue;
+        }
         // Without a handler the signal ends the tool at once, which is as safe.
         let _ = signal_hook::flag::register(signal, Arc::clone(&stop));
     }

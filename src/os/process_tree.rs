@@ -18,7 +18,7 @@ use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use procfs::process::{Process, all_processes};
+use procfs::process::all_processes;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
@@ -193,7 +193,8 @@ impl ProcessTree {
 fn descendants(root: Pid, excluded: &[Descendant]) -> Vec<Descendant> {
     let all = all_processes().into_iter().flatten().flatten();
     let mut others = Vec::from_iter(all.filter_map(|process| process.stat().ok()));
-    let (mut found, mut parents) = (Vec::new(), vec![root]);
+    let mut found = Vec::new();
+    let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
         for stat in others.extract_if(.., |stat| stat.ppid == parent.as_raw()) {
             let child = Descendant {
@@ -223,10 +224,8 @@ pub(crate) fn exit_at_stop_signals() {
 
 /// What `nohup` has set to be ignored must stay so.
 fn not_ignored(signals: &[i32]) -> impl Iterator<Item = i32> {
-    let stat = Process::myself().and_then(|process| process.stat());
-    let ignored = stat.map_or(0, |stat| stat.sigignore);
     signals
         .iter()
         .copied()
-        .filter(move |signal| ignored >> (signal - 1) & 1 == 0)
+        .filter(|signal| !super::threads::is_ignored(*signal))
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
+use nix::libc;
 use nix::sys::signal::{SigSet, Signal};
 
 use super::exit::Exit;
@@ -72,6 +73,17 @@ pub fn start_for_signals(
 /// for a process that does not call [`start_for_signals`].
 pub(crate) fn unblock_signals() {
     let _ = handled_signals().thread_unblock();
+}
+
+/// Whether the process was started to ignore `signal`, as by `nohup`. A handler would end that, also for
+/// the programs that the process starts.
+pub(crate) fn is_ignored(signal: libc::c_int) -> bool {
+    // SAFETY: all zeroes are a valid `sigaction`. Without a new action, the call only fills it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
 }
 
 fn handled_signals() -> SigSet {
@@ -150,7 +162,7 @@ pub(crate) fn stop_within() -> Duration {
 /// hangs. The caller must flush its messages first.
 pub fn end_process(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only a number, and does not return.
-    unsafe { nix::libc::_exit(exit.code().into()) }
+    unsafe { libc::_exit(exit.code().into()) }
 }
 
 /// Sets a flag when it is dropped, also during a panic.

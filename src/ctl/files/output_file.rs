@@ -58,7 +58,7 @@ pub(super) fn remove_on_signal(path: &Path) {
     // The thread registers the handlers itself: without it, they would swallow the signals.
     let _ = threads::start("signals", move || {
         let ending = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter();
-        let signals = Signals::new(ending.filter(|signal| !is_ignored(*signal)));
+        let signals = Signals::new(ending.filter(|signal| !threads::is_ignored(*signal)));
         drop(listening);
         if let Some(signal) = signals.ok().and_then(|mut all| all.forever().next()) {
             let _ = durable::remove(&path);
@@ -66,14 +66,4 @@ pub(super) fn remove_on_signal(path: &Path) {
         }
     });
     let _ = listens.recv();
-}
-
-/// Whether the process was started to ignore `signal`, as by `nohup`.
-fn is_ignored(signal: libc::c_int) -> bool {
-    // SAFETY: all zeroes are a valid `sigaction`. Without a new action, the call only fills it.
-    unsafe {
-        let mut action: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(signal, std::ptr::null(), &raw mut action);
-        action.sa_sigaction == libc::SIG_IGN
-    }
 }

@@ -214,8 +214,11 @@ fn a_signal_at_any_step_before_the_copy_is_verified_leaves_the_directory_unchang
     let ends = progress.match_indices('\n').map(|(at, _)| at + 1);
     for (number, end) in ends.enumerate() {
         let signal = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP][number % 3];
-        let mut command = tool(&work, REDB, SQLITE);
-        command.arg("--full-verify");
+        // The tests themselves may run under nohup.
+        let mut command = Command::new("env");
+        command.current_dir(&*work).arg("--default-signal=HUP");
+        command.arg(tool(&work, REDB, SQLITE).get_program());
+        command.args(["--source", REDB, "--target", SQLITE, "--full-verify"]);
         command.env("ASPEN_TEST_STOP_WITHIN_MS", "60000");
         let printed = &progress[..end];
         let run = run_and_interrupt(command, printed, signal);
@@ -224,6 +227,12 @@ fn a_signal_at_any_step_before_the_copy_is_verified_leaves_the_directory_unchang
         assert!(run.err.starts_with("Error: the migration was stopped; "));
         assert_eq!(contents(&node), before, "after {printed:?}");
     }
-    // The interrupted runs left nothing that blocks the next one.
-    assert_eq!(run(&mut tool(&work, REDB, SQLITE)).code, 0);
+    // The interrupted runs left nothing that blocks the next one, which survives SIGHUP under nohup.
+    let mut command = Command::new("nohup");
+    command.current_dir(&*work).stdin(Stdio::null());
+    command.arg(tool(&work, REDB, SQLITE).get_program());
+    command.args(["--source", REDB, "--target", SQLITE]);
+    let first_line = progress.split_inclusive('\n').next().unwrap();
+    let run = run_and_interrupt(command, first_line, Signal::SIGHUP);
+    assert_eq!(run.code, 0, "{run:?}");
 }

@@ -19,6 +19,7 @@ use crate::ctl::host::steps::Step;
 use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::output;
 use crate::fs::durable::system_files;
+use crate::os::threads;
 use crate::telemetry::Chain;
 
 struct FailedStep {
@@ -79,7 +80,9 @@ impl Plan {
                 );
             }
             // A lost connection must not leave the node down. Without the handler, it only may.
-            let _ = signal_hook::flag::register(SIGHUP, Arc::default());
+            if !threads::is_ignored(SIGHUP) {
+                let _ = signal_hook::flag::register(SIGHUP, Arc::default());
+            }
             execute(self, &LocalHost)?;
             let summary = summary();
             if !json {
