@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods)] // it reads only /proc and the system's own directories
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
@@ -16,6 +16,11 @@ pub(crate) const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 /// Whether systemd manages this machine.
 pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
+}
+
+/// Whether this machine forbids what `PrivateUsers=` needs. The kernel then says "No space left on device".
+pub(crate) fn forbids_user_namespaces() -> bool {
+    std::fs::read_to_string("/proc/sys/user/max_user_namespaces").is_ok_and(|it| it.trim() == "0")
 }
 
 /// The system service among whose processes this one is, without `.service`. That may also be the
@@ -48,8 +53,49 @@ pub(crate) fn network_settings(service: &str) -> Option<Vec<u8>> {
     const PROPERTIES: &str = "--property=IPAddressAllow,IPAddressDeny,IPIngressFilterPath,\
         IPEgressFilterPath,BPFProgram,RestrictNetworkInterfaces,PrivateNetwork,NetworkNamespacePath,\
         JoinsNamespaceOf,Slice";
+    show(&format!("{service}.service"), PROPERTIES)
+}
+
+/// The file of `unit`, and its drop-ins in their order. This waits for another program.
+pub(crate) fn files_of(unit: &str) -> Vec<PathBuf> {
+    let Some(shown) = show(unit, "--property=FragmentPath,DropInPaths") else {
+        return usual_files_of(unit);
+    };
+    let shown = String::from_utf8_lossy(&shown);
+    let value = |name| shown.lines().find_map(|line| line.strip_prefix(name));
+    let drop_ins = value("DropInPaths=").and_then(shlex::split);
+    let mut files = Vec::from_iter(value("FragmentPath=").map(PathBuf::from));
+    files.extend(drop_ins.into_iter().flatten().map(PathBuf::from));
+    files
+}
+
+/// Without D-Bus, only root can ask systemd. These are the places for the operator's files, and for the
+/// drop-ins of all services.
+fn usual_files_of(unit: &str) -> Vec<PathBuf> {
+    let mut names = vec![unit.to_owned()];
+    names.extend(
+        unit.split_once('@')
+            .map(|(start, _)| format!("{start}@.service")),
+    );
+    let dirs = ["/etc/systemd/system", "/run/systemd/system"].map(Path::new);
+    let own_file = names
+        .iter()
+        .map(|name| dirs[0].join(name))
+        .find(|it| it.exists());
+    names.push("service".to_owned());
+    let places = names
+        .iter()
+        .flat_map(|name| dirs.map(|dir| dir.join(format!("{name}.d"))));
+    let entries = places.flat_map(std::fs::read_dir).flatten().flatten();
+    let mut drop_ins = Vec::from_iter(entries.map(|entry| entry.path()));
+    drop_ins.retain(|file| file.extension().is_some_and(|it| it == "conf"));
+    drop_ins.sort_by(|a, b| a.file_name().cmp(&b.file_name()));
+    own_file.into_iter().chain(drop_ins).collect()
+}
+
+fn show(unit: &str, properties: &str) -> Option<Vec<u8>> {
     let output = Command::new("/usr/bin/systemctl")
-        .args(["show", PROPERTIES, "--", &format!("{service}.service")])
+        .args(["show", properties, "--", unit])
         .env_clear()
         .stdin(Stdio::null())
         .output()

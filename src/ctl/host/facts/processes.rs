@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process, all_processes};
 
+use super::wrapper;
 use crate::config::launch::Launch;
+use crate::ctl::host::systemd::running::launch_of;
 use crate::fs::{durable, names};
 
 /// Programs that stay between systemd and a node only to start it. Any other may be a supervisor, whose
@@ -96,6 +98,16 @@ impl NodeProcess {
         durable::is_same_dir(&self.path_from_outside(&self.data_dir), dir)
     }
 
+    /// Its program, by the name that started it. The kernel knows only where a link leads, or the interpreter.
+    pub(crate) fn program(&self) -> Option<PathBuf> {
+        let named = wrapper::follow(&self.launch, &|text| text).program;
+        if durable::exists(&named) {
+            return Some(named);
+        }
+        let executed = Process::new(self.pid).and_then(|process| process.exe());
+        self.lost_program.clone().or(executed.ok())
+    }
+
     /// Whether it has a state machine or a Raft log open.
     pub(crate) fn has_data_open(&self) -> bool {
         self.open_files.iter().any(|name| names::is_data_file(name))
@@ -141,15 +153,4 @@ fn unit_of(process: &Process) -> Option<String> {
     let unit = path.split('/').rfind(|it| it.ends_with(".service"))?;
     let is_shared = path.contains("/user@") || unit == "rc-local.service";
     (!is_shared).then(|| unit.to_owned())
-}
-
-fn launch_of(process: &Process) -> Option<Launch> {
-    let variables = process.environ().ok()?.into_iter();
-    let variables =
-        variables.map(|(name, value)| (name.display().to_string(), value.display().to_string()));
-    Some(Launch {
-        arguments: process.cmdline().ok()?,
-        variables: variables.collect(),
-        directory: process.cwd().ok()?,
-    })
 }

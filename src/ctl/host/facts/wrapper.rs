@@ -14,7 +14,7 @@ use crate::config::launch::Launch;
 use crate::ctl::host::read_text;
 use crate::fs::durable;
 
-const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "zsh", "init-d-script"];
 /// Linux reads no more of a `#!` line.
 const SHEBANG_BYTES: u64 = 256;
 /// Words before a command that do not change what it gets.
@@ -36,6 +36,9 @@ pub(in crate::ctl::host) struct WrappedNode {
     pub(crate) program: PathBuf,
     /// The scripts on the way, and the files that they source.
     pub(crate) scripts: Vec<PathBuf>,
+    /// False if the command ends in a script that starts no node in a known way, as with
+    /// `start-stop-daemon`. `launch` and `program` are then those of that script.
+    pub(crate) is_understood: bool,
 }
 
 /// Follows `command`. Each script is read as `edit` returns it.
@@ -45,6 +48,7 @@ pub(in crate::ctl::host) fn follow(
 ) -> WrappedNode {
     let mut scripts = Vec::new();
     let mut launch = command.clone();
+    let mut is_understood = false;
     // A script on the command line is not among `scripts`.
     for _ in 0..MAX_SCRIPTS {
         let mut shell = ShellReader::new(&launch, edit, scripts.clone());
@@ -52,11 +56,10 @@ pub(in crate::ctl::host) fn follow(
         launch = shell.launch_of(&launch.arguments);
         shell = ShellReader::new(&launch, edit, scripts.clone());
         shell.run_program(&launch);
+        is_understood = !shell.has_run;
+        scripts = shell.scripts;
         match shell.node {
-            Some(inner) if shell.scripts.len() < MAX_SCRIPTS && inner != launch => {
-                scripts = shell.scripts;
-                launch = inner;
-            }
+            Some(inner) if scripts.len() < MAX_SCRIPTS && inner != launch => launch = inner,
             _ => break,
         }
     }
@@ -66,6 +69,7 @@ pub(in crate::ctl::host) fn follow(
         launch,
         program,
         scripts,
+        is_understood,
     }
 }
 
@@ -113,6 +117,8 @@ struct ShellReader<'a> {
     parameters: Vec<String>,
     edit: &'a dyn Fn(String) -> String,
     scripts: Vec<PathBuf>,
+    /// Whether there was a script to read.
+    has_run: bool,
     /// The last command that looked like a node's.
     node: Option<Launch>,
 }
@@ -127,6 +133,7 @@ impl<'a> ShellReader<'a> {
             parameters: Vec::new(),
             edit,
             scripts,
+            has_run: false,
             node: None,
         }
     }
@@ -169,6 +176,7 @@ impl<'a> ShellReader<'a> {
     }
 
     fn run(&mut self, text: &str) {
+        self.has_run = true;
         let mut characters = text.chars().peekable();
         while characters.peek().is_some() {
             let words = self.read_command(&mut characters);
@@ -379,6 +387,7 @@ mod tests {
                 "ASPEN_HTTP_ADDR=127.0.0.1:81 ASPEN_STORAGE_BACKEND=redb PORT=81 RUST_LOG=info"
             );
             assert_eq!(node.scripts.len(), 2);
+            assert!(node.is_understood);
         }
     }
 
@@ -391,6 +400,16 @@ mod tests {
             let launch = followed(Path::new("/"), command).launch;
             assert_eq!(launch.arguments, ["/opt/aspen-node", "--node-id", "1"]);
             assert_eq!(launch.variables["A"], "1");
+        }
+    }
+
+    #[test]
+    fn a_script_that_starts_the_node_through_another_program_is_not_understood() {
+        for script in [
+            "start-stop-daemon --start --exec /opt/aspen-node -- --node-id 1",
+            "su kv -c '/opt/aspen-node --node-id 1'",
+        ] {
+            assert!(!followed(Path::new("/"), &["sh", "-c", script]).is_understood);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::sandbox::has_legacy_logs;
-use super::stage::UpgradeStage;
+use super::stage::{UpgradeStage, is_lost};
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::translate::{self, Translation};
@@ -57,7 +57,7 @@ impl ServiceConfig {
         let aside = with_suffix(&file, &record.service_suffix());
         let mut origin = ConfigOrigin::Record;
         let mut former_text = record.config.clone();
-        if !is_new && record.is_of_service(&file, files) {
+        if !is_new && record.is_of_service(&file, files) && !is_lost(&file) {
             origin = ConfigOrigin::InPlace;
             former_text = rewrite::text_of(&file);
         } else if !is_new && files.has(&aside) {

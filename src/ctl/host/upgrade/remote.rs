@@ -13,6 +13,7 @@ use crate::ctl::host::plan::{Plan, Undo};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::rollback;
 use crate::ctl::host::steps::{ClusterStep, Step};
+use crate::os::exit::Exit;
 
 pub(super) fn run_on_all(
     template: &str,
@@ -22,8 +23,9 @@ pub(super) fn run_on_all(
     json: bool,
 ) -> Result<bool, CtlError> {
     let arguments = reports::upgrade_arguments(is_live);
-    let reports: MemberReports<MemberFacts> =
-        RemoteHosts::of_file(template, &file).dry_run(arguments)?;
+    let reports: MemberReports<MemberFacts> = RemoteHosts::of_file(template, &file)
+        .dry_run(arguments)
+        .map_err(with_advice_for_lost_members)?;
     reports::take_ports(&mut file, |id| reports[&id].found.port);
     let plan = plan(
         &RemoteHosts::of_file(template, &file),
@@ -34,6 +36,23 @@ pub(super) fn run_on_all(
     plan.carry_out(consent, json, || {
         reports::summary(reports::SAME_DATA, &file)
     })
+}
+
+fn with_advice_for_lost_members(mut error: CtlError) -> CtlError {
+    if let CtlError::Host(refusals) = &mut error {
+        for refusal in refusals {
+            if let Refusal::OfMember { reason, exit } = refusal
+                && *exit == Exit::TemporaryFailure.code()
+            {
+                reason.push_str(
+                    "\nIf that machine is lost for good, leave it in the file, and run this command without \
+                     --via on all other members within ten minutes. They must be a majority of the voters. \
+                     When the commands wait for the lost member, remove it with aspenctl members remove",
+                );
+            }
+        }
+    }
+    error
 }
 
 /// All members at the same time: the releases cannot talk to each other.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
+use super::set_up;
 use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::error::CtlError;
@@ -21,7 +22,7 @@ use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::systemd::{UnitFacts, trial};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::durable::{self, system_files::FileOwner};
-use crate::os::own_unit::HOMES;
+use crate::os::own_unit::{HOMES, forbids_user_namespaces};
 
 /// Below it, a port needs a capability.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -203,16 +204,28 @@ fn opening_home(data_dir: &Path) -> Option<String> {
     ))
 }
 
+/// If a required mount fails, systemd never starts the service again. One that is only wanted is tried with
+/// each restart. That is for a single node: a member would start empty on the mount point.
+fn wanted_mount(record: &UpgradeRecord) -> Option<String> {
+    if record.member.is_some() {
+        return None;
+    }
+    let point = set_up::mount_point_above(&record.data_dir)?;
+    let unit = UnitFacts::of(&point).ok()?.name;
+    Some(format!("Wants={unit}\nAfter={unit}"))
+}
+
 /// The drop-in that lets the service, which runs as `user`, use the data under its own path.
 pub(super) fn drop_in(record: &UpgradeRecord, loaded: &LoadedConfig, user: FileOwner) -> String {
     let quoted_dir = quoted(&record.data_dir.to_string_lossy());
     let mut text = format!(
         "# Written by aspenctl upgrade: the data stays where the legacy node kept it.\n\
          [Unit]\n\
-         RequiresMountsFor={quoted_dir}\n\
+         {}\n\
          \n\
          [Service]\n\
-         BindPaths={quoted_dir}\n"
+         BindPaths={quoted_dir}\n",
+        wanted_mount(record).unwrap_or_else(|| format!("RequiresMountsFor={quoted_dir}"))
     );
     if let Some(lines) = opening_home(&record.data_dir) {
         text += &lines;
@@ -251,6 +264,8 @@ pub(super) fn drop_in(record: &UpgradeRecord, loaded: &LoadedConfig, user: FileO
                  AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
                  PrivateUsers=no\n";
+    } else if forbids_user_namespaces() {
+        text += "# This machine forbids user namespaces.\nPrivateUsers=no\n";
     }
     if record.shares_unit_name() {
         text += "# If the legacy unit is put back, its program must not start on this data.\n\
