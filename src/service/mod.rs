@@ -24,6 +24,7 @@ mod http_server;
 mod http_socket;
 mod log_replay;
 mod migration;
+mod own_credentials;
 mod page_checksums;
 mod private_files;
 mod progress;

@@ -36,7 +36,7 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
         Some(found_in) => load_in_legacy_unit(arguments, &watchdog, Path::new(found_in))
             .map_err(|error| NodeError::InLegacyUnit(Box::new(error)))?,
         None => {
-            check_legacy_unit::require_finished_installation()?;
+            check_legacy_unit::refuse_unprepared_unit()?;
             load_config(arguments, &watchdog)?
         }
     };

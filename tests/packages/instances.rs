@@ -43,6 +43,13 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
         "systemctl start aspen-backup; cd /var/backups/aspen; test ! -e b
          aspenctl verify a/aspen-*.db | grep '^Keys *0$'; aspenctl verify aspen-*.db",
     );
+    // Only systemd knows what these lines mean.
+    host.write(
+        "/etc/systemd/system/aspen-node@a.service.d/own.conf",
+        "[Service]\nRuntimeDirectory=kv\nEnvironmentFile=/etc/%N.env\nExecStart=\n\
+         ExecStart=-@\"aspen-node\" kv \\\n# A comment.\n  --config ${RUNTIME_DIRECTORY}/../../etc/aspen/%i.toml\n",
+    );
+    host.ok("touch /etc/aspen-node@a.env; mkdir /run/kv");
     host.dpkg("-i /root/next");
     for (unit, starts) in [("aspen-node", 2), ("aspen-node@a", 2), ("aspen-node@b", 1)] {
         assert_eq!(host.starts(unit), starts, "{unit}");

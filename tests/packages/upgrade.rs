@@ -152,27 +152,16 @@ fn dpkg_waits_for_a_migration_that_takes_longer_than_the_start_timeout() {
     assert_eq!(host.starts("aspen-node"), 1);
 }
 
-/// Regression test: only the old package's unit named the data directory, so the node restarted
-/// empty.
 #[test]
 fn a_running_node_is_not_restarted_where_it_would_find_no_data() {
-    let Some(host) = legacy() else { return };
-    host.ok("cd /var/lib/aspen; mkdir -p data/node-1; mv *.redb data/node-1");
-    let pid = host.property("aspen-node", "MainPID");
-    for package in ["this", "next"] {
-        let output = host.dpkg(&format!("-i /root/{package}"));
-        assert!(
-            output.contains("would begin with nothing, since /var/lib/aspen holds no data"),
-            "{output}"
-        );
-        assert_eq!(host.property("aspen-node", "MainPID"), pid);
-    }
-    // Follow the printed advice.
-    host.ok(
-        "systemctl stop aspen-node; cd /var/lib/aspen; mv data/node-1/* .
-         systemctl start aspen-node",
+    let Some(host) = Host::running() else { return };
+    host.ok("echo ASPEN_DATA_DIR=/var/lib/aspen/other >>/etc/default/aspen-node");
+    let output = host.dpkg("-i /root/next");
+    assert!(
+        output.contains("would begin with nothing, since /var/lib/aspen/other holds no data"),
+        "{output}"
     );
-    assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
+    assert_eq!(host.starts("aspen-node"), 1);
 }
 
 /// systemd does not restart such a node (exit code 66). Regression test: the upgrade started it on

@@ -34,6 +34,7 @@ pub(super) fn there_and_back(host: &Host, node: &mut LegacyNode<'_>, upgrade: &s
     host.ok(check);
     node.wait_for("healthy");
     node.assert_upgraded();
+    node.assert_backed_up();
     node.ctl("rollback");
     node.assert_rolled_back();
     boot(node, "legacy on");

@@ -214,6 +214,53 @@ fn the_stored_tokens_are_in_force_after_a_reload_and_where_systemd_passes_no_cre
 }
 
 #[test]
+fn in_an_own_unit_a_credential_is_in_force_or_the_start_or_reload_fails() {
+    let Some(host) = Host::running() else { return };
+    host.ok("useradd -r kv; install -d -o kv /srv/kv; mkdir -p -m 700 /etc/credstore; cd /etc/credstore
+         (umask 077; echo the-token-that-has-leaked >kv.token)
+         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=kv \
+           -addext basicConstraints=CA:false -keyout - 2>/dev/null | install -o kv -m 600 /dev/stdin /srv/kv.pem");
+    host.write(
+        "/etc/systemd/system/kv.service",
+        "[Service]\nType=notify\nUser=kv\nLoadCredential=http.admin_token:kv.token\n\
+         Environment=ASPEN_CONFIG=/dev/null ASPEN_HTTP__TLS_CERTIFICATE=/srv/kv.pem ASPEN_HTTP__TLS_KEY=/srv/kv.pem\n\
+         ExecStart=/usr/bin/aspen-node --data-dir /srv/kv --http-addr 127.0.0.1:8090\n\
+         ExecReload=kill -HUP $MAINPID\nExecReload=/usr/bin/aspen-node --check-config\n",
+    );
+    let accepts = |token: &str| {
+        format!("curl -skf -H 'Authorization: Bearer {token}' https://localhost:8090/status")
+    };
+    let back_up = "systemctl start aspen-backup; cd /var/backups/aspen
+         ls aspen-*.db kv.service/aspen-*.db || { journalctl -u 'aspen-backup*' >&2; false; }; rm -r *";
+    host.ok("systemctl start kv; echo the-token-that-replaces-it >/etc/credstore/kv.token");
+    // The backup has the token that is in force.
+    host.ok(back_up);
+    refused(&host, "systemctl reload kv", 1);
+    host.wait_until("systemctl show -P StatusText kv | grep 'not reloaded: .*http.admin_token'");
+
+    // As in the images of LXC and Incus.
+    host.write(
+        "/run/systemd/system/service.d/zzz.conf",
+        "[Service]\nLoadCredential=\n",
+    );
+    for bus in ["true", "systemctl mask --runtime --now dbus.socket dbus"] {
+        let restart = format!("{bus}; systemctl daemon-reload; systemctl restart kv");
+        refused(&host, &restart, 1);
+        assert_eq!(host.property("kv", "ExecMainStatus"), "78");
+    }
+    let page = include_str!("../../../docs/operate/security.md");
+    host.write(
+        "/etc/systemd/system/kv.service.d/credentials.conf",
+        common::manual::block(page, "[Service]\nExecStartPre=+"),
+    );
+    host.ok("systemctl daemon-reload; systemctl restart kv");
+    host.ok(&accepts("the-token-that-replaces-it"));
+    host.ok("echo the-third-token-of-the-node >/etc/credstore/kv.token; systemctl reload kv");
+    host.wait_until(&accepts("the-third-token-of-the-node"));
+    host.ok(back_up);
+}
+
+#[test]
 fn an_upgraded_node_on_all_addresses_rotates_its_admin_token_and_can_be_secured() {
     let Some(host) = legacy_node::machine(Kind::Deb) else {
         return;

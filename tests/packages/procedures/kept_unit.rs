@@ -57,7 +57,7 @@ fn status_leads_to_a_node_behind_a_wrapper() {
         let mut node = node_in(
             host,
             "/srv/kv",
-            "ExecStart=\nExecStart=/bin/sh /opt/run",
+            "PrivateUsers=yes\nExecStart=\nExecStart=/bin/sh /opt/run",
             "",
         );
         node.port = 8090;
@@ -73,6 +73,7 @@ fn status_leads_to_a_node_behind_a_wrapper() {
         assert_advice("again, or: aspenctl upgrade");
         node.ctl("upgrade");
         assert_advice("aspenctl --endpoint 127.0.0.1:8090 status");
+        node.assert_backed_up();
         let repair = refused(host, "aspenctl repair --data-dir /srv/kv --yes", 75);
         assert!(repair.contains("systemctl stop kv.service"), "{repair}");
         host.ok("systemctl stop kv");
@@ -123,6 +124,7 @@ fn a_node_keeps_its_own_network() {
             node.ctl("upgrade --keep-unit --live")
                 .contains("all verified")
         );
+        node.assert_backed_up();
         node.ctl("rollback");
         assert_eq!(host.ok(health), "legacy on sqlite");
     });

@@ -205,6 +205,24 @@ impl<'a> LegacyNode<'a> {
         self.assert_exports_rows(&format!("--endpoint 127.0.0.1:{}", self.port));
     }
 
+    /// The nightly backup saves each node that runs this release. Its files are removed again, because
+    /// they would be signs of earlier data.
+    pub(super) fn assert_backed_up(&self) {
+        let counts = self.machine.ok(
+            "systemctl start aspen-backup || { journalctl -u 'aspen-backup*' >&2; false; }
+             find /proc/[0-9]*/fd -lname '*/aspen.lock' -printf '%l\n' 2>/dev/null | sort -u | wc -l
+             find /var/backups/aspen -name 'aspen-*.db' | wc -l
+             rm -rf /var/backups/aspen/* /var/backups/aspen-origins/*",
+        );
+        let (nodes, backups) = counts.split_once('\n').unwrap();
+        assert_eq!(
+            backups,
+            nodes,
+            "{}",
+            self.machine.ok("journalctl -u 'aspen-backup*'")
+        );
+    }
+
     pub(super) fn assert_exports_rows(&self, options: &str) {
         let export = format!("aspenctl {options} export -");
         let mut rows = BTreeMap::new();
@@ -239,6 +257,7 @@ impl<'a> LegacyNode<'a> {
         self.machine.reboot();
         self.wait_for("healthy");
         self.assert_upgraded();
+        self.assert_backed_up();
         assert!(
             self.ctl(&format!("upgrade {options}"))
                 .contains("nothing to do")

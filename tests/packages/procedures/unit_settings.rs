@@ -30,6 +30,7 @@ pub(super) fn node_in<'a>(host: &'a Host, dir: &str, lines: &str, flags: &str) -
 fn there_and_back(node: &mut LegacyNode<'_>) -> String {
     let printed = node.ctl("upgrade");
     node.assert_upgraded();
+    node.assert_backed_up();
     node.write("later");
     node.ctl("rollback");
     node.assert_rolled_back();

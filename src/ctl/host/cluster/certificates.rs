@@ -262,7 +262,7 @@ pub(in crate::ctl::host) fn authority_pem(ca: &ApiAuthority) -> String {
     pem("CERTIFICATE", &ca.certificate)
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
+pub(in crate::ctl::host) fn pem(label: &str, der: &[u8]) -> String {
     // 48 bytes are the 64 characters of a line.
     let lines: Vec<_> = der.chunks(48).map(|bytes| BASE64.encode(bytes)).collect();
     format!(

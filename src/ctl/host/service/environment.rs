@@ -1,26 +1,25 @@
 //! The variables that the service gives this machine's node, so that `aspenctl` finds its address and token.
 //!
-//! Every command needs them, and any user may run one. So this reads the unit's files, and does not ask
-//! systemd for a trial. Specifiers other than those of the name, and wildcards, are not expanded.
+//! The running node's process has them. Only if that cannot be read, systemd is asked for the unit's
+//! settings. systemd names the environment files but does not tell their content, so they are read here.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::{LOCAL_UNITS, PackagedService, TEMPLATE};
+use procfs::process::Process;
+
+use super::PackagedService;
+use crate::config::launch::Launch;
 use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
-use crate::ctl::host::systemd::unit_file::UnitSettings;
-use crate::ctl::host::{read_text, systemd};
+use crate::ctl::host::read_text;
+use crate::ctl::host::systemd::{self, UnitFacts, running};
 use crate::fs::durable;
 
 const CONFIG: &str = "ASPEN_CONFIG";
 /// The flags that matter to a client, each with the variable that no other one overrides.
-const FLAGS: [(&str, &str); 3] = [
-    ("--config", CONFIG),
-    ("--http-addr", "ASPEN_HTTP__LISTEN"),
-    ("--data-dir", "ASPEN_NODE__DATA_DIR"),
-];
+const FLAGS: [(&str, &str); 2] = [("--config", CONFIG), ("--http-addr", "ASPEN_HTTP__LISTEN")];
 
 /// The service that a command without endpoints is for. `None` if its variables name another node.
 pub(in crate::ctl::host) fn local_service() -> Option<PackagedService> {
@@ -34,8 +33,25 @@ pub(in crate::ctl::host) fn local_service() -> Option<PackagedService> {
     (systemd::is_running() && !is_other).then_some(service)
 }
 
+/// The configuration with which a backup's unit reaches its node: see `nightly_backup`.
+pub(in crate::ctl::host) fn backup_config_file() -> Option<PathBuf> {
+    let dirs = std::env::var_os("RUNTIME_DIRECTORY")?;
+    Some(
+        std::env::split_paths(&dirs)
+            .next()?
+            .join("aspen-backup.toml"),
+    )
+}
+
 /// The variables of this process, on top of those of the service.
 pub(crate) fn of_local_node() -> Vec<(OsString, OsString)> {
+    if let Some(file) = backup_config_file().filter(|file| durable::exists(file)) {
+        let no_credentials = (
+            "CREDENTIALS_DIRECTORY".into(),
+            durable::parent(&file).into(),
+        );
+        return vec![no_credentials, (CONFIG.into(), file.into())];
+    }
     let mut variables = local_service()
         .map(|service| of_service(&service))
         .unwrap_or_default();
@@ -45,8 +61,7 @@ pub(crate) fn of_local_node() -> Vec<(OsString, OsString)> {
 
 /// Empty if no node could start with them: one that runs was started with others.
 pub(in crate::ctl::host) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
-    let settings = UnitSettings::read(&unit_files(service));
-    let mut variables = variables_in(&settings, &service.unit(), read_text);
+    let mut variables = variables_of(&launch_of(&service.unit()));
     // A user who may not read the file can still use the address.
     let is_readable = |file: &String| read_text(Path::new(file)).is_some();
     variables.retain(|name, value| name != CONFIG || is_readable(value));
@@ -64,73 +79,51 @@ pub(in crate::ctl::host) fn of_service(service: &PackagedService) -> BTreeMap<Os
     }
 }
 
-/// The unit's own file, and its drop-ins in their order.
-fn unit_files(service: &PackagedService) -> Vec<PathBuf> {
-    let mut names = vec![service.unit()];
-    if service.instance.is_some() {
-        names.insert(0, TEMPLATE.to_owned());
+fn launch_of(name: &str) -> Launch {
+    // The usual place, which spares most commands the wait for systemd.
+    if let Some(launch) = running::launch_in(&format!("/system.slice/{name}")) {
+        return launch;
     }
-    let mut unit = service.unit_file();
-    let mut drop_ins = BTreeMap::new();
-    for place in ["/run/systemd/system", LOCAL_UNITS].map(Path::new) {
-        for name in &names {
-            if durable::exists(&place.join(name)) {
-                unit = Some(place.join(name));
-            }
-            let dir = place.join(format!("{name}.d"));
-            for file in durable::list(&dir).unwrap_or_default() {
-                drop_ins.insert(file.clone(), dir.join(file));
-            }
-        }
+    let unit = UnitFacts::if_available(name).unwrap_or_else(|| {
+        let mut unit = UnitFacts::default();
+        unit.environment_files
+            .push("/etc/default/aspen-node".into());
+        unit
+    });
+    if unit.is_up()
+        && !unit.control_group.is_empty()
+        && let Some(launch) = running::launch_in(&unit.control_group)
+    {
+        return launch;
     }
-    drop_ins.retain(|name, _| name.as_encoded_bytes().ends_with(b".conf"));
-    unit.into_iter().chain(drop_ins.into_values()).collect()
+    let in_unit = unit.environment.iter().filter_map(|it| it.split_once('='));
+    let mut variables =
+        BTreeMap::from_iter(in_unit.map(|(name, value)| (name.into(), value.into())));
+    for file in &unit.environment_files {
+        variables.extend(assignments_in(&read_text(file).unwrap_or_default()));
+    }
+    variables.retain(|name, _| !unit.unset_variables.contains(name));
+    // Anyone may read a command line.
+    let arguments = Process::new(unit.main_pid).and_then(|main| main.cmdline());
+    Launch {
+        arguments: arguments.unwrap_or(unit.command),
+        variables,
+        directory: Path::new("/").join(unit.working_directory),
+    }
 }
 
-/// A file overrides `Environment=`, and a flag overrides both.
-fn variables_in(
-    settings: &UnitSettings,
-    unit: &str,
-    read: impl Fn(&Path) -> Option<String>,
-) -> BTreeMap<String, String> {
-    let values_of = |name: &'static str| {
-        let named = settings
-            .effective()
-            .into_iter()
-            .filter(move |directive| directive.name == name);
-        named.map(|directive| directive.as_in(unit).value)
-    };
-    let words = |text: &str| shlex::split(text).unwrap_or_default();
-    let mut variables = BTreeMap::new();
-    for word in values_of("Environment").flat_map(|value| words(&value)) {
-        variables.extend(
-            word.split_once('=')
-                .map(|(name, value)| (name.to_owned(), value.to_owned())),
-        );
-    }
-    for file in values_of("EnvironmentFile") {
-        let text = read(Path::new(file.trim_start_matches('-'))).unwrap_or_default();
-        variables.extend(assignments_in(&text));
-    }
-    // `aspenctl upgrade` hides the legacy node's variables in this way.
-    for name in values_of("UnsetEnvironment").flat_map(|value| words(&value)) {
-        variables.remove(&name);
-    }
-    let mut arguments = Vec::new();
-    for word in values_of("ExecStart").flat_map(|value| words(&value)) {
-        match word
-            .strip_prefix('$')
-            .and_then(|name| variables.get(name.trim_matches(['{', '}'])))
-        {
-            Some(value) => arguments.extend(words(value)),
-            None => arguments.push(word),
-        }
-    }
-    let parts = Vec::from_iter(arguments.iter().flat_map(|word| word.splitn(2, '=')));
+/// Aspen's own variables, with the flags as variables that override them.
+fn variables_of(launch: &Launch) -> BTreeMap<String, String> {
+    let mut variables = launch.variables.clone();
+    variables.retain(|name, _| name.to_uppercase().starts_with("ASPEN"));
+    let parts = Vec::from_iter(launch.arguments.iter().flat_map(|word| word.splitn(2, '=')));
     for (flag, name) in FLAGS {
         if let Some([_, value]) = parts.windows(2).find(|pair| pair[0] == flag) {
             variables.insert(name.to_owned(), (*value).to_owned());
         }
+    }
+    if let Some(file) = variables.get_mut(CONFIG) {
+        *file = launch.absolute(Path::new(file)).display().to_string();
     }
     variables
 }
@@ -183,21 +176,5 @@ mod tests {
             let expected = expected.map(|value| ("A".to_owned(), value.to_owned()));
             assert_eq!(assignments_in(text), Vec::from_iter(expected), "{text}");
         }
-    }
-
-    #[test]
-    fn a_file_overrides_the_unit_and_a_flag_overrides_both() {
-        let unit = "[Service]\nEnvironmentFile=-/%i\nEnvironment=A=unit \"B=the unit\"\n\
-                    Environment=C=1\nUnsetEnvironment=C\nExecStart=/bin/node --config /%i.toml $MORE";
-        let read = |file: &Path| {
-            Some(format!(
-                "A={}\nASPEN_CONFIG=other\nMORE=--http-addr=[::1]:9",
-                file.display()
-            ))
-        };
-        let found = variables_in(&UnitSettings::parse(unit), "node@x.service", read);
-        let values = ["A", "B", CONFIG, "ASPEN_HTTP__LISTEN"].map(|name| found[name].as_str());
-        assert_eq!(values, ["/x", "the unit", "/x.toml", "[::1]:9"]);
-        assert!(!found.contains_key("C"));
     }
 }

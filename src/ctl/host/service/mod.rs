@@ -16,7 +16,10 @@ use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
+use super::systemd::{UnitFacts, trial};
 use crate::config::DEFAULT_FILE;
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
 use crate::fs::durable::{self, system_files::FileOwner};
 
 /// The configuration that the packages install.
@@ -167,6 +170,16 @@ pub(super) fn owner() -> Result<FileOwner, Refusal> {
         }),
         _ => Err(Refusal::NoPackage),
     }
+}
+
+/// Prints the settings of `unit` as the installed program reads them, or why it refuses them.
+pub(super) fn print_settings(unit: &str) -> Result<bool, CtlError> {
+    let checked = trial::check_config(&UnitFacts::of(unit)?, NODE_PROGRAM);
+    let (Ok(text) | Err(text)) = &checked;
+    for line in text.lines() {
+        output::line(line)?;
+    }
+    Ok(checked.is_ok())
 }
 
 /// A name as an operator types it, with the suffix that systemd would add.

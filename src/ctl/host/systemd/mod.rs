@@ -3,11 +3,11 @@
 //! `unit_file` splits a unit's files into settings. `trial` has systemd run some of them in a temporary
 //! unit, to see what they do. `relations` asks for the dependencies between units.
 //!
-//! `unit_paths` finds the paths that keep a unit from starting.
+//! `unit_paths` finds the paths that keep a unit from starting. `running` asks a node's process.
 
 pub(super) mod relations;
+pub(super) mod running;
 pub(super) mod trial;
-pub(super) mod unit_file;
 pub(super) mod unit_paths;
 
 use std::os::unix::fs::MetadataExt as _;
@@ -16,12 +16,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use self::unit_file::UnitSettings;
+pub(super) use crate::config::unit_file;
+use crate::config::unit_file::UnitSettings;
 use crate::ctl::error::CtlError;
 use crate::fs::durable;
 
 const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
-    MainPID,User,WorkingDirectory,EnvironmentFiles,\
+    MainPID,ControlGroup,User,WorkingDirectory,ExecStart,Environment,EnvironmentFiles,UnsetEnvironment,\
     StatusText,InvocationID,InactiveExitTimestamp,ExecMainPID,ExecMainStatus,\
     RequiredBy,BoundBy,WantedBy,ConsistsOf";
 /// systemd 257 sometimes aborts a query right after a failed start.
@@ -42,9 +43,15 @@ pub(super) struct UnitFacts {
     pub(super) drop_ins: Vec<PathBuf>,
     /// 0 if there is none.
     pub(super) main_pid: i32,
+    pub(super) control_group: String,
     /// Empty for root.
     pub(super) user: String,
     pub(super) working_directory: String,
+    /// The program and arguments of `ExecStart=`. Variables are not expanded, and spaces split an argument.
+    pub(super) command: Vec<String>,
+    /// The assignments of `Environment=`, and the names in `UnsetEnvironment=`.
+    pub(super) environment: Vec<String>,
+    pub(super) unset_variables: Vec<String>,
     /// They may have wildcards.
     pub(super) environment_files: Vec<PathBuf>,
     /// The services that require or want it, or are part of it.
@@ -65,6 +72,12 @@ pub(super) struct UnitFacts {
 impl UnitFacts {
     pub(super) fn of(name: &str) -> Result<Self, CtlError> {
         Ok(Self::of_all(&[name.to_owned()])?.pop().unwrap_or_default())
+    }
+
+    /// Without retries, for commands that any user runs: without D-Bus, only root gets a response.
+    pub(super) fn if_available(name: &str) -> Option<Self> {
+        let text = systemctl(&["show", "--property", PROPERTIES, "--", name]).ok()?;
+        Some(Self::parse(&text))
     }
 
     /// The units of these names, also those that do not exist.
@@ -94,6 +107,15 @@ impl UnitFacts {
                 "FragmentPath" if !value.is_empty() => unit.file = Some(value.into()),
                 "DropInPaths" => unit.drop_ins = words().iter().map(PathBuf::from).collect(),
                 "MainPID" => unit.main_pid = value.parse().unwrap_or(0),
+                "ControlGroup" => unit.control_group = value.into(),
+                "ExecStart" => {
+                    let part = |name| value.split(" ; ").find_map(|it| it.strip_prefix(name));
+                    let arguments = part("argv[]=").unwrap_or_default().split(' ').skip(1);
+                    let words = part("{ path=").into_iter().chain(arguments);
+                    unit.command = words.map(str::to_owned).collect();
+                }
+                "Environment" => unit.environment = words(),
+                "UnsetEnvironment" => unit.unset_variables = words(),
                 "User" if value != "root" => unit.user = value.into(),
                 // The prefix says that the directory may be missing.
                 "WorkingDirectory" => unit.working_directory = value.trim_start_matches('!').into(),

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::unit_file::{Directive, UnitSettings};
-use super::{journal, systemctl};
+use super::{UnitFacts, journal, systemctl};
 use crate::config::launch::Launch;
+use crate::config::unit_file::{Directive, UnitSettings};
 use crate::fs::durable::{self, system_files};
 use crate::telemetry::Chain;
 
@@ -66,13 +66,7 @@ pub(in crate::ctl::host) fn launch_of(
         .as_in(unit);
     // Unlike `oneshot`, this type refuses a second command behind a `;`, which would be the real one.
     let mut lines = vec!["Type=forking".to_owned(), "GuessMainPID=no".to_owned()];
-    for (setting, variable, parent) in DIRECTORIES {
-        if let Some(names) = settings.last(setting) {
-            let names = names.as_in(unit).value;
-            let first = names.split([' ', ':']).next().unwrap_or_default();
-            lines.push(format!("Environment={variable}={parent}/{first}"));
-        }
-    }
+    lines.extend(directory_variables(unit, settings));
     let is_needed =
         |it: &&Directive| PREREQUISITES.contains(&&*it.name) || ENVIRONMENT.contains(&&*it.name);
     lines.extend(
@@ -108,6 +102,60 @@ pub(in crate::ctl::host) fn launch_of(
     })
 }
 
+/// The lines that give a trial the variables of the directories that systemd makes for `unit`.
+fn directory_variables(unit: &str, settings: &UnitSettings) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (setting, variable, parent) in DIRECTORIES {
+        if let Some(names) = settings.last(setting) {
+            let names = names.as_in(unit).value;
+            let first = names.split([' ', ':']).next().unwrap_or_default();
+            lines.push(format!("Environment={variable}={parent}/{first}"));
+        }
+    }
+    lines
+}
+
+/// What `program --check-config` prints with the command line, variables, credentials and sandbox of
+/// `unit`. The error says why a start would fail. Nothing is checked if the unit starts another program.
+pub(in crate::ctl::host) fn check_config(
+    unit: &UnitFacts,
+    program: &str,
+) -> Result<String, String> {
+    let mut settings = unit.settings();
+    let Some(command) = settings.last("ExecStart") else {
+        return Ok(String::new());
+    };
+    // The prefix `-` would hide the result.
+    let command = format!(
+        "{} ",
+        command.as_in(&unit.name).value.trim_start_matches('-')
+    );
+    let command = if runs(unit, program) {
+        format!("{command}--check-config")
+    } else if let Some((before, after)) = command.rsplit_once(&format!("{program} ")) {
+        format!("{before}{program} --check-config {after}")
+    } else {
+        return Ok(String::new());
+    };
+    let directories = directory_variables(&unit.name, &settings).join("\n");
+    // The unit's own `Environment=` overrides these.
+    settings.0.splice(
+        ..0,
+        UnitSettings::parse(&format!("[Service]\n{directories}")).0,
+    );
+    let mut lines = sandbox(&unit.name, &settings);
+    lines.push(format!("ExecStart={command}"));
+    // The trial has credentials of its own, and a stopped unit has none.
+    let credentials = format!("/run/credentials/{}", unit.name);
+    run(&[lines.join("\n").replace(&credentials, "%d")])
+}
+
+/// Whether `program` is the first word of the unit's command, perhaps without its directory or through `/bin`.
+fn runs(unit: &UnitFacts, program: &str) -> bool {
+    let first = unit.command.first().map_or("", String::as_str);
+    !first.is_empty() && Path::new(program).ends_with(first.trim_start_matches('/'))
+}
+
 /// Runs a command with the user, the sandbox and the limits that `settings` give to `unit`. `more` are
 /// further lines of `[Service]`, with the command's `ExecStart=`.
 pub(in crate::ctl::host) fn run_in_sandbox(
@@ -115,6 +163,10 @@ pub(in crate::ctl::host) fn run_in_sandbox(
     settings: &UnitSettings,
     more: &[String],
 ) -> Result<(), String> {
+    run(&[&sandbox(unit, settings), more].concat()).map(drop)
+}
+
+fn sandbox(unit: &str, settings: &UnitSettings) -> Vec<String> {
     let mut lines = vec!["Type=oneshot".to_owned()];
     for directive in settings.0.iter().filter(|it| it.section == "Service") {
         let name = directive.name.as_str();
@@ -123,8 +175,7 @@ pub(in crate::ctl::host) fn run_in_sandbox(
             lines.push(directive.as_in(unit).to_string());
         }
     }
-    lines.extend_from_slice(more);
-    run(&lines).map(drop)
+    lines
 }
 
 /// Whether a program in that sandbox reaches systemd. If not, a start with `Type=notify` never ends.

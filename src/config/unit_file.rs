@@ -1,13 +1,15 @@
-//! Splits the files of a unit into settings. What a value means is left to systemd: see `trial`.
+//! Splits the files of a unit into settings, where systemd cannot be asked: it does not tell which lines a
+//! unit has, or which of them a later one has reset. What a value means is left to systemd.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ctl::host::read_text;
 use crate::fs::durable;
 
+/// No unit is longer.
+const MAX_BYTES: u64 = 1 << 20;
 const INSTALL_SETTINGS: &str = "Alias WantedBy RequiredBy UpheldBy Also DefaultInstance";
 /// How the names in `[Unit]` begin.
 const UNIT_SETTINGS: &str = "\
@@ -20,7 +22,7 @@ const MOVED_SETTINGS: &str = "StartLimit FailureAction RebootArgument";
 
 /// One assignment. Its value is as it was written, on one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::ctl::host) struct Directive {
+pub(crate) struct Directive {
     pub(crate) section: String,
     pub(crate) name: String,
     pub(crate) value: String,
@@ -66,12 +68,13 @@ impl fmt::Display for Directive {
 
 /// The assignments of a unit and its drop-ins, in their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::ctl::host) struct UnitSettings(pub(crate) Vec<Directive>);
+pub(crate) struct UnitSettings(pub(crate) Vec<Directive>);
 
 impl UnitSettings {
     pub(crate) fn read<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
-        let texts = files.into_iter().filter_map(|file| read_text(file));
-        let directives = texts.flat_map(|text| Self::parse(&text).0);
+        let read = |file: &PathBuf| durable::read_regular_following_links(file, MAX_BYTES).ok();
+        let texts = files.into_iter().filter_map(read);
+        let directives = texts.flat_map(|text| Self::parse(&String::from_utf8_lossy(&text)).0);
         Self(directives.filter(Directive::is_in_its_section).collect())
     }
 
@@ -203,7 +206,7 @@ fn with_name_specifiers(value: &str, unit: &str) -> String {
 }
 
 /// In a unit's name, `-` stands for `/`, and `\x2d` for `-`. Other escapes stay as they are.
-pub(in crate::ctl::host) fn unescaped(part: &str) -> String {
+pub(crate) fn unescaped(part: &str) -> String {
     part.replace('-', "/").replace("\\x2d", "-")
 }
 
