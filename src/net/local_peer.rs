@@ -63,7 +63,7 @@ impl LocalPeer {
         let user = lookup.await.ok().flatten();
         // After a reset, the client's port may belong to another user's connection.
         let is_connected = getpeername::<SockaddrStorage>(self.server_socket).is_ok();
-        user.filter(|_| is_connected)
+        if is_connected { user } else { None }
     }
 
     fn uid(self) -> Option<u32> {
@@ -78,12 +78,13 @@ impl LocalPeer {
         // Established, or done sending. A socket that its process has closed has no inode, and may be
         // listed as root's.
         let is_open = matches!(state, "01" | "04" | "05") && inode != "0";
-        uid.parse().ok().filter(|_| is_open)
+        if is_open { uid.parse().ok() } else { None }
     }
 
     /// The client's socket. A busy machine has tens of thousands of rows, so no other is parsed.
     fn row_in(self, table: &str) -> Option<String> {
-        let (client, server) = (listed(self.client, table)?, listed(self.server, table)?);
+        let client = listed(self.client, table)?;
+        let server = listed(self.server, table)?;
         let addresses = format!(": {client} {server} ");
         let file = File::open(format!("/proc/self/net/{table}")).ok()?;
         let mut rows = BufReader::new(file).lines().map_while(Result::ok);

@@ -64,7 +64,8 @@ async fn update(configuration: &Arc<Configuration>, status: &RaftStatus, reports
     if !is_member(status) || cluster_id.is_none() && status.last_applied.is_none() {
         return;
     }
-    let (configuration, has_other_members) = (Arc::clone(configuration), status.members.len() > 1);
+    let configuration = Arc::clone(configuration);
+    let has_other_members = status.members.len() > 1;
     let index = status.last_applied.map_or(0, |last| last.index);
     // An error here is a panic, which is logged already.
     let _ = blocking(move || {

@@ -256,7 +256,8 @@ impl RowSender<'_> {
         let hash = RowSum::pair(key, value);
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
         if sampled < wanted && self.done * wanted >= sampled.saturating_mul(self.rows) {
-            let (number, key) = (self.done + 1, key.to_owned());
+            let number = self.done + 1;
+            let key = key.to_owned();
             self.sample.push(SampledRow { number, key, hash });
         }
         self.batch.push(key.as_bytes(), value.as_bytes());

@@ -53,7 +53,8 @@ impl PairSpool {
         let mut statement = self.0.prepare(sql).map_err(failed)?;
         let pairs = statement.query_map([], |row| {
             let (key, value, ttl): (String, String, _) = row.try_into()?;
-            let (key, value) = (key.into(), value.into());
+            let key = key.into();
+            let value = value.into();
             Ok(KeyValue { key, value, ttl })
         });
         for pair in pairs.map_err(failed)? {

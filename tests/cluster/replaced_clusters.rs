@@ -15,7 +15,8 @@ const SECRET: &str = "ASPEN_CLUSTER__SECRET";
 /// Starts `cluster` with a secret, and backs it up while `key` is `old`. Then `key` is `new`.
 fn start_and_back_up(mut cluster: Cluster) -> (Cluster, Scratch, PathBuf) {
     cluster.environment = vec![(SECRET, "what-all-nodes-of-this-cluster-know".to_owned())];
-    let (cluster, dir) = (cluster.started(), scratch());
+    let cluster = cluster.started();
+    let dir = scratch();
     put(cluster.address(1), "key", "old");
     for id in cluster.ids() {
         cluster.cluster_id(id);

@@ -136,7 +136,8 @@ fn exit_codes_tell_a_failed_condition_a_held_lock_and_the_result_of_its_command(
 #[test(slow)]
 fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
     let cluster = Cluster::all(&["sqlite"]);
-    let (shell, address) = (Shell::on(&cluster), cluster.address(1));
+    let shell = Shell::on(&cluster);
+    let address = cluster.address(1);
     let holding = |name: &str, before: &str| {
         let command = format!("{before} (sleep 600 &); sleep 600 & echo >{name}; wait");
         let script = shell.start(&format!(
@@ -321,7 +322,8 @@ fn a_watch_passes_over_a_node_whose_history_is_too_short() {
 #[test(slow)]
 fn a_lock_is_held_until_the_last_process_of_its_command_has_exited() {
     let cluster = Cluster::all(&["sqlite"]);
-    let (shell, address) = (Shell::on(&cluster), cluster.address(1));
+    let shell = Shell::on(&cluster);
+    let address = cluster.address(1);
     shell.define(
         "work",
         "until [ -e $1.end ] || [ ! -e work ]; do sleep 0.1; done; echo >$1.done",

@@ -108,7 +108,8 @@ fn a_node_without_room_serves_and_adds_them_later() {
     if !common::disk::is_root("a full disk") {
         return;
     }
-    let (installation, disk) = (Installation::unpack("sqlite"), Disk::tmpfs(256 << 20));
+    let installation = Installation::unpack("sqlite");
+    let disk = Disk::tmpfs(256 << 20);
     let data = disk.path().join("data");
     installation.shell(&format!("mv data/node-1 {}", data.display()));
     disk.leave_free(30 << 20);

@@ -35,7 +35,8 @@ fn with_wrong_value(hold: &Hold, copy: &Path, work: impl FnOnce() -> Run + Send)
 
 #[test(slow)]
 fn the_tool_refuses_a_wrong_redb_copy_without_a_flag() {
-    let (dir, hold) = (scratch(), Hold::at(""));
+    let dir = scratch();
+    let hold = Hold::at("");
     let mut node = node_on(&dir.join("data")).start();
     put(node.ready(), "key", VALUE);
     node.stop().with(0);
@@ -50,7 +51,8 @@ fn the_tool_refuses_a_wrong_redb_copy_without_a_flag() {
 
 #[test(slow)]
 fn a_node_on_redb_refuses_the_wrong_file_of_a_compaction_and_serves_on() {
-    let (dir, hold) = (scratch(), Hold::at(""));
+    let dir = scratch();
+    let hold = Hold::at("");
     let (variable, file) = hold.variable();
     let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb");
     let mut node = launch.env(variable, file).start();

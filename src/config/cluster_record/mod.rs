@@ -61,7 +61,8 @@ impl ClusterRecord {
 
     /// The record of a node with `config` in `unit`, or in a shell.
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Option<Self> {
-        let (data_dir, config_file) = (data_dir(config), config_file(config));
+        let data_dir = data_dir(config);
+        let config_file = config_file(config);
         let mut found = Vec::new();
         for file in places::to_read(config).iter().flat_map(|it| files_in(it)) {
             let bytes = durable::read_regular_following_links(&file, MAX_BYTES);
@@ -146,7 +147,8 @@ impl ClusterRecord {
         }
         record.generation = record.generation.saturating_add(1);
         let text = format!("{:#}\n", json!(record));
-        let (mut written, mut failure) = (Vec::new(), None);
+        let mut written = Vec::new();
+        let mut failure = None;
         for place in places::to_write(config) {
             // A copy on the data's own disk goes missing with the data, so a second one goes elsewhere.
             let disk = places::mount_point(&place);
@@ -197,7 +199,10 @@ fn config_file(config: &LoadedConfig) -> Option<PathBuf> {
     let is_named = config
         .data_dir_in_file()
         .is_some_and(|dir| absolute(&dir) == data_dir(config));
-    config.regular_file().filter(|_| is_named).map(absolute)
+    if !is_named {
+        return None;
+    }
+    config.regular_file().map(absolute)
 }
 
 fn file_name(data_dir: &Path) -> String {

@@ -395,12 +395,15 @@ pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result
         print(json!({ "count": count }), count.to_string())?;
         return Ok(true);
     }
-    let fields = match json {
-        _ if options.keys_only => Fields::Key,
-        true => Fields::All,
-        false => Fields::KeyAndValue,
+    let fields = if options.keys_only {
+        Fields::Key
+    } else if json {
+        Fields::All
+    } else {
+        Fields::KeyAndValue
     };
-    let (dir, bar) = (spool::temporary_dir(), ProgressBar::hidden());
+    let dir = spool::temporary_dir();
+    let bar = ProgressBar::hidden();
     listing.at_one_moment(fields, &dir, &bar, |pair| {
         let key = on_one_line(&pair.key);
         match fields {
@@ -423,7 +426,8 @@ pub(crate) fn export(
 ) -> Result<bool, CtlError> {
     let (path, prefix) = (&options.file, options.prefix.as_deref().unwrap_or_default());
     let write = |out: &mut dyn Write, path: &Path, spool_dir: &Path| {
-        let (mut out, mut count) = (BufWriter::new(out), 0_u64);
+        let mut out = BufWriter::new(out);
+        let mut count = 0_u64;
         let failed = CtlError::file("write to", path);
         let listing = Listing::new(client, prefix, options.stale);
         listing.at_one_moment(Fields::All, spool_dir, &progress::keys(), |pair| {
@@ -440,7 +444,8 @@ pub(crate) fn export(
     } else {
         // The operator has chosen this disk for the keys.
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let (dir, file) = (dir.unwrap_or(Path::new(".")), output_file::create(path)?);
+        let dir = dir.unwrap_or(Path::new("."));
+        let file = output_file::create(path)?;
         output_file::complete(path, file, |file, temporary| write(file, temporary, dir))?
     };
     if let Some(corruption) = known_corruption(client) {

@@ -138,7 +138,8 @@ fn supervise(
     processes: &mut ProcessTree,
 ) -> Result<u8, CtlError> {
     let expiring_at = || lock.renewed_at() + options.ttl().mul_f64(KILL_AT);
-    let (mut deadline, mut notice_at) = (Instant::now(), Some(Instant::now() + NOTICE_AFTER));
+    let mut deadline = Instant::now();
+    let mut notice_at = Some(Instant::now() + NOTICE_AFTER);
     let reason = loop {
         // In this order: if this process was suspended, the command may have run without the lock.
         let code = processes.poll();

@@ -52,13 +52,13 @@ impl Tokens {
             return ApiError::new(Code::Forbidden, message);
         }
         let is_open_locally = allows(self.open, None, Origin::Local, permission);
-        let message = match has_token {
-            _ if is_open_locally => {
-                "this request needs a token, or http.open_keys = true on the node: without either, \
+        let message = if is_open_locally {
+            "this request needs a token, or http.open_keys = true on the node: without either, \
                  other machines can only get and set single keys"
-            }
-            true => "this request needs a token, and this node does not know the given one",
-            false => "this request needs a token: Authorization: Bearer TOKEN",
+        } else if has_token {
+            "this request needs a token, and this node does not know the given one"
+        } else {
+            "this request needs a token: Authorization: Bearer TOKEN"
         };
         ApiError::new(Code::Unauthorized, message)
     }

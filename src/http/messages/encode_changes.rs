@@ -86,7 +86,9 @@ impl ChangePieces {
                 out.pop();
                 self.position = (n, to);
             } else {
-                if let Some(ttl) = change.ttl.filter(|_| self.has_ttls) {
+                if self.has_ttls
+                    && let Some(ttl) = change.ttl
+                {
                     write!(out, ",\"ttl\":{ttl}")?;
                 }
                 write!(out, ",\"index\":{}}}", change.index)?;

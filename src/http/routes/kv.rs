@@ -330,7 +330,8 @@ pub(super) async fn submit(
     node: &Node,
     write: Write,
 ) -> Result<AppliedWrite, ApiError> {
-    let (began, requester) = (Instant::now(), requester::current()?);
+    let began = Instant::now();
+    let requester = requester::current()?;
     let limit = NODE_TIMEOUT + raft::longest_transfer(write.bytes());
     let written = timeout(limit, node.write_for(requester, write)).await;
     app.metrics().record_write(began.elapsed());

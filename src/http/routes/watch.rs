@@ -147,7 +147,8 @@ impl Watcher {
         let bytes_of = |change: &KeyChange| {
             CHANGE_JSON_BYTES + change.key.len() + change.value.as_ref().map_or(0, String::len)
         };
-        let (mut latest, mut bytes) = (BTreeMap::new(), 0);
+        let mut latest = BTreeMap::new();
+        let mut bytes = 0;
         let index = loop {
             let batch = self.next(Duration::ZERO).await?;
             for change in &batch.changes {

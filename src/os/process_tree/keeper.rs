@@ -138,7 +138,8 @@ fn keep(mut socket: &UnixStream, mut command: Command) -> io::Result<()> {
     setsid()?;
     report(command.as_raw());
 
-    let (mut deadline, mut is_killing) = (None, false);
+    let mut deadline = None;
+    let mut is_killing = false;
     loop {
         let mut status = 0;
         // SAFETY: the call only writes to `status`. nix's wrapper fails on a real-time signal.

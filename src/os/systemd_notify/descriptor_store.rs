@@ -19,7 +19,10 @@ impl Notify {
     /// Asks the service manager to keep `descriptor` for the next process, if it has a store.
     /// This is tried once, and does not wait.
     pub(crate) fn store(&self, name: &str, descriptor: &OwnedFd) {
-        let Some(manager) = self.0.as_ref().filter(|_| self.has_store()) else {
+        if !self.has_store() {
+            return;
+        }
+        let Some(manager) = &self.0 else {
             return;
         };
         let send = || -> io::Result<usize> {

@@ -23,7 +23,8 @@ impl LeaderClient {
         &self,
         writes: Vec<(Request, Option<u64>)>,
     ) -> Vec<WriteResult> {
-        let (mut requests, mut decided) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut decided = Vec::new();
         for (request, after) in writes {
             let result = match (&request, after) {
                 (Request::Idempotent(write), Some(after))
@@ -63,7 +64,8 @@ impl LeaderClient {
         if !matches!(self.known_leader(), KnownLeader::Me) {
             return Some(WriteResult::NotLeader);
         }
-        let (machine, key) = (self.context.state_machine.clone(), write.key.clone());
+        let machine = self.context.state_machine.clone();
+        let key = write.key.clone();
         let read = READS.run(move || without_row_check(|| machine.recall(&key, after)));
         let Ok(Ok(Ok(Some(recalled)))) = timeout(REQUEST_TIME, read).await else {
             let id = self.context.id;

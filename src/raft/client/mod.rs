@@ -147,10 +147,12 @@ impl LeaderClient {
             requester.after = Some(self.last_log_index());
         }
         loop {
-            match requester.is_stale() {
-                true if unconfirmed => return Err(RequestError::Unconfirmed),
-                true => return Err(RequestError::Stale),
-                false => {}
+            if requester.is_stale() {
+                return Err(if unconfirmed {
+                    RequestError::Unconfirmed
+                } else {
+                    RequestError::Stale
+                });
             }
             let result = match self.write_refusal() {
                 // Refuse without queuing: earlier writes in the queue may be waiting for the disk.

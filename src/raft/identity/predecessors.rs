@@ -73,14 +73,13 @@ impl Predecessors {
 
 /// The message for the operator of a node whose cluster node `by` has replaced with `successor`.
 pub(crate) fn replaced_message(by: u64, successor: &str) -> String {
-    let join = match own_unit::has_systemd() {
-        true => {
-            format!("run `aspenctl join {MEMBER_FILE} --replace --cluster-id {successor}` here")
-        }
-        false => format!(
+    let join = if own_unit::has_systemd() {
+        format!("run `aspenctl join {MEMBER_FILE} --replace --cluster-id {successor}` here")
+    } else {
+        format!(
             "start this node empty with cluster.join = true, and run `aspenctl members add ID \
              HOST:PORT` on node {by}"
-        ),
+        )
     };
     format!(
         "a restore or new-cluster on node {by} has replaced this cluster with {successor}. The data \

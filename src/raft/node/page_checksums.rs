@@ -134,7 +134,8 @@ async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
     let mut keeps_former = node.lacks_page_checksums();
     // If this fails, the next start tries again.
     let _ = blocking(move || node.finish_exchange(true)).await;
-    let (mut attempted, mut has_warned) = (Some(attempted), false);
+    let mut attempted = Some(attempted);
+    let mut has_warned = false;
     while let Some(node) = running.upgrade().map(Node) {
         let began = Instant::now();
         if !node.lacks_page_checksums() {

@@ -167,7 +167,8 @@ async fn until_all_are_empty(
                     .await,
             )
         });
-        let (mut silent, mut with_data) = (Vec::new(), Vec::new());
+        let mut silent = Vec::new();
+        let mut with_data = Vec::new();
         for (id, answer) in join_all(asked).await {
             match answer {
                 Ok(Answer::Condition(condition)) => with_data.extend(condition.applied.map(|_| id)),

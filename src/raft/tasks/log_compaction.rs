@@ -178,9 +178,10 @@ impl Purger {
     fn last_to_purge(&mut self) -> Option<u64> {
         let log = &self.context.log;
         let room = self.limit.bytes(log, self.context.space.most_for_log());
-        let keep = match self.snapshots.is_sending() {
-            true => self.keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
-            false => self.keep,
+        let keep = if self.snapshots.is_sending() {
+            self.keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING)
+        } else {
+            self.keep
         };
         let keep = keep.min(room);
         if !is_worth_purging(log, keep) {

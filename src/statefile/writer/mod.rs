@@ -63,7 +63,8 @@ impl Expected<'_> {
     ) -> Result<(), TargetError> {
         for SampledRow { number, key, hash } in &self.read.sample {
             if get(key)?.map(|value| RowSum::pair(key, &value)) != Some(*hash) {
-                let (number, key) = (*number, key.clone());
+                let number = *number;
+                let key = key.clone();
                 return Err(TargetError::Value { number, key });
             }
         }

@@ -128,9 +128,10 @@ impl LogFile {
         // The previous process may have died in a failed sync. The page cache may then hold a flush
         // of the WAL that never reached the disk, and this start would remove a WAL that is still
         // needed. So read the file from the disk.
-        match allocated_bytes(path) > LONG_BYTES {
-            true => durable::drop_page_cache(path),
-            false => durable::reload_page_cache(path),
+        if allocated_bytes(path) > LONG_BYTES {
+            durable::drop_page_cache(path);
+        } else {
+            durable::reload_page_cache(path);
         }
         let existing = durable::open_to_write(path);
         let file = match existing {

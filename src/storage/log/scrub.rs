@@ -46,9 +46,10 @@ impl Log {
             self.decode(next, &entries)?;
             let recent = &self.queue().state().recent;
             if entries.is_empty() && recent.begin <= next {
-                return match is_in_file && recent.truncations == truncations {
-                    true => Err(error::missing(&file.path, next)),
-                    false => Ok(()),
+                return if is_in_file && recent.truncations == truncations {
+                    Err(error::missing(&file.path, next))
+                } else {
+                    Ok(())
                 };
             }
             next += entries.len() as u64;

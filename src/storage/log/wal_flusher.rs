@@ -66,9 +66,11 @@ impl FlushBatch {
                 Some(mark) => drop(tables.meta.insert(MARK, &*mark.encode())?),
                 None => wal::retire(&mut tables.meta)?,
             }
-            match self.purge.filter(|_| purge_by_copy.is_none()) {
-                Some(upto) => Ok(purge_step(tables, upto)?.then_some(upto)),
-                None => Ok(None),
+            match self.purge {
+                Some(upto) if purge_by_copy.is_none() => {
+                    Ok(purge_step(tables, upto)?.then_some(upto))
+                }
+                _ => Ok(None),
             }
         });
         let mut purged = written.map_err(|error| LogError::of("write to", &file.path, error))?;
@@ -219,7 +221,8 @@ fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error>
 /// Removes the oldest [`PURGE_STEP`] entries, but none after `upto`, and saves the purged position.
 /// Returns whether the purge has reached `upto`.
 fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error> {
-    let (mut last, mut bytes) = (None, 0);
+    let mut last = None;
+    let mut bytes = 0;
     for entry in tables.entries.range(..=upto.index)?.take(PURGE_STEP) {
         let (index, entry) = entry?;
         (last, bytes) = (Some(index.value()), bytes + entry.value().len());

@@ -191,9 +191,12 @@ impl SharedDatabase {
         *writer = None;
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        let require_unused = || match open_elsewhere::is_open_elsewhere(old.file()) {
-            true => Err(lock_holders::in_use(&self.path, BTreeSet::new())),
-            false => Ok(()),
+        let require_unused = || {
+            if open_elsewhere::is_open_elsewhere(old.file()) {
+                Err(lock_holders::in_use(&self.path, BTreeSet::new()))
+            } else {
+                Ok(())
+            }
         };
         require_unused()?;
         for companion in names::sqlite_companions(&self.path) {

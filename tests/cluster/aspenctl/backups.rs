@@ -330,7 +330,8 @@ fn old_backups_make_room_on_a_disk_of_their_own_but_the_last_intact_one_stays() 
     if !common::disk::is_root("a small disk") {
         return;
     }
-    let (cluster, disk) = (single_node(), common::disk::Disk::tmpfs(3584 << 10));
+    let cluster = single_node();
+    let disk = common::disk::Disk::tmpfs(3584 << 10);
     (0..5).for_each(|key| _ = put(cluster.address(1), &key.to_string(), &"v".repeat(200_000)));
     let dir = disk.path().join("backups");
     std::fs::create_dir(&dir).unwrap();

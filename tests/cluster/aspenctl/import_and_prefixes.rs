@@ -125,7 +125,8 @@ fn a_cluster_that_cannot_have_ttls_gets_no_key_of_a_file_with_one() {
 
 #[test(slow)]
 fn an_empty_pipe_is_a_failure_and_an_empty_export_is_not() {
-    let (cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
+    let cluster = Cluster::all(&["sqlite"]);
+    let dir = scratch();
     let run =
         |arguments: &[&str], input, code| printed(&ctl(&cluster, &[1], arguments, input), code);
     run(&["import", "-"], "", 65);
@@ -149,7 +150,8 @@ fn assert_listings_are_of_one_moment(cluster: &Cluster, tells_ttls: bool) {
         ),
         0,
     );
-    let (address, is_done) = (cluster.address(1), AtomicBool::new(false));
+    let address = cluster.address(1);
+    let is_done = AtomicBool::new(false);
     let moved = |n: u32| format!("p/{}{n}", ["a", "z"][n as usize % 2]);
     let transfer = |n: u32| {
         let batch = json!({

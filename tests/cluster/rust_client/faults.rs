@@ -88,7 +88,8 @@ fn a_snapshot_of_several_pages_never_holds_half_a_batch() {
 
 #[test(slow)]
 fn after_a_restore_a_watch_reports_the_gap_and_a_mirror_reads_again() {
-    let (mut cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
+    let mut cluster = Cluster::all(&["sqlite"]);
+    let dir = scratch();
     let node = cluster.address(1);
     // With two endpoints, the client checks the cluster's ID, which a restore changes.
     let endpoints = [node, reserved_address()].map(|address| address.to_string());
@@ -226,7 +227,8 @@ fn losing_relay(node: SocketAddr, other_writes: usize) -> SocketAddr {
     let has_lost = Arc::new(AtomicBool::new(false));
     let relay = move |mut client: TcpStream| -> io::Result<()> {
         let mut server = TcpStream::connect(node)?;
-        let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+        let mut from = client.try_clone()?;
+        let mut to = server.try_clone()?;
         std::thread::spawn(move || io::copy(&mut from, &mut to));
         let mut buffer = [0; 4096];
         while let length @ 1.. = server.read(&mut buffer)? {
@@ -269,8 +271,11 @@ fn a_retry_succeeds_unless_the_cluster_may_have_forgotten_the_first_attempt() {
 
 #[test(slow)]
 fn mirrors_and_watches_notice_that_a_disk_was_put_back() {
-    let (mut cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
-    let (client, data, copy) = (client_of(&cluster), cluster.data(1), dir.join("copy"));
+    let mut cluster = Cluster::all(&["sqlite"]);
+    let dir = scratch();
+    let client = client_of(&cluster);
+    let data = cluster.data(1);
+    let copy = dir.join("copy");
     let copy_dir = |from, to| {
         let copied = Command::new("cp").arg("-aT").args([from, to]).status();
         assert!(copied.unwrap().success());
@@ -281,7 +286,8 @@ fn mirrors_and_watches_notice_that_a_disk_was_put_back() {
     let mut late_watch = client.watch("").unwrap();
     put(node, "lost", "1");
     late_watch.next().unwrap().unwrap();
-    let (mut mirror, mut watch) = (client.mirror("").unwrap(), client.watch("").unwrap());
+    let mut mirror = client.mirror("").unwrap();
+    let mut watch = client.watch("").unwrap();
     assert_eq!(mirror.next().unwrap().unwrap().get("lost"), Some("1"));
 
     cluster.stop(1);

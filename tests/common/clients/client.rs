@@ -86,9 +86,10 @@ impl Client {
         self.connect()?;
         let mut connection = self.connection.take().unwrap();
         let body = body.map(Value::to_string).unwrap_or_default();
-        let token = match self.address.ip().is_loopback() || self.address.ip().is_unspecified() {
-            true => String::new(),
-            false => format!("Authorization: Bearer {REMOTE_TOKEN}\r\n"),
+        let token = if self.address.ip().is_loopback() || self.address.ip().is_unspecified() {
+            String::new()
+        } else {
+            format!("Authorization: Bearer {REMOTE_TOKEN}\r\n")
         };
         let request = format!(
             "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\

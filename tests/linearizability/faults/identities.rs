@@ -109,7 +109,8 @@ pub(crate) const RESTORED: Fault = Fault {
     inject: |testbed, rng| {
         let victim = victim(testbed, rng);
         let dir = scratch();
-        let (backup, data) = (dir.join("backup.db"), dir.join("drill"));
+        let backup = dir.join("backup.db");
+        let data = dir.join("drill");
         std::fs::write(&backup, backup_of(testbed, victim)).unwrap();
         std::thread::sleep(random_duration(rng));
         testbed.kill(victim);

@@ -52,7 +52,8 @@ fn a_migration_by_hand_in_the_directory_has_every_write() {
 
 #[test(slow)]
 fn a_new_cluster_has_every_write_and_migrates_before_it_serves_so_that_its_index_skips_ahead() {
-    let (dir, hold) = (stopped_midway(), Hold::at("nowhere"));
+    let dir = stopped_midway();
+    let hold = Hold::at("nowhere");
     let founded = ctl(&format!("new-cluster --yes --data-dir={}", dir.display()));
     assert_eq!(founded.code, 0, "{founded:?}");
     let mut node = launch(&dir, &hold).start();

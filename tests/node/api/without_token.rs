@@ -113,7 +113,8 @@ fn a_peer_port_without_a_secret_refuses_another_user() {
     if !is_root("another user") || !has(&["curl", "setpriv"]) {
         return;
     }
-    let (dir, peers) = (scratch(), reserved_address());
+    let dir = scratch();
+    let peers = reserved_address();
     let log = dir.join("node.log");
     let launch = configured(&dir, "").env("ASPEN_LOG__FILE", &log);
     let _node = serving(launch.env("ASPEN_CLUSTER__PEER_LISTEN", peers.to_string()));
@@ -151,7 +152,8 @@ fn other_machines_can_only_get_and_set_keys_until_the_operator_opens_them() {
                 .unwrap()
                 .success()
         );
-        let (dir, remote) = (scratch(), ([10, 0, 0, 1], 8080).into());
+        let dir = scratch();
+        let remote = ([10, 0, 0, 1], 8080).into();
         let launch = configured(&dir, "insecure = true").env("ASPEN_HTTP_ADDR", "0.0.0.0:8080");
         let mut node = launch.start();
         node.ready();
@@ -194,7 +196,8 @@ fn other_machines_can_only_get_and_set_keys_until_the_operator_opens_them() {
 #[test(slow)]
 fn revoking_the_last_client_opens_no_key_at_a_reload_or_at_the_next_start() {
     for insecure in ["", "insecure = true\n"] {
-        let (dir, rest) = (scratch(), format!("{insecure}{ADMIN}"));
+        let dir = scratch();
+        let rest = format!("{insecure}{ADMIN}");
         let (mut node, address) = serving(configured(&dir, &format!("{rest}{SHOP}")));
         let status = |address| status_with(address, "/api/kv/k", "the-token-of-the-shop");
         assert_eq!(status(address), 404);

@@ -44,7 +44,8 @@ fn purge_log(dir: &Path) {
     // The log would reach back to a backup that the node knows of.
     let mut names = listing(dir).into_iter();
     let backup = names.find(|name| name.starts_with("state-machine.redb.backup-"));
-    let (backup, hidden) = (dir.join(backup.unwrap()), dir.join("hidden"));
+    let backup = dir.join(backup.unwrap());
+    let hidden = dir.join("hidden");
     rename(&backup, &hidden).unwrap();
     let mut node = node_on(dir).env("ASPEN_RAFT__LOG_KEEP", "1MiB").start();
     let address = node.ready();

@@ -368,7 +368,8 @@ impl<'a> Call<'a> {
         if self.idempotency_key.is_some() && !(self.is_in_doubt && self.after.is_some()) {
             self.after = self.recent_index(&sender, endpoint, wait)?;
         }
-        let (after, sent) = (self.after, Instant::now());
+        let after = self.after;
+        let sent = Instant::now();
         let idempotency = self.idempotency_key.map(|key| Idempotency { key, after });
         let response = sender.send(endpoint, self.request, idempotency, wait)?;
         self.connection.observed.lock().note(response.headers());

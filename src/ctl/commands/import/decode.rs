@@ -46,7 +46,8 @@ impl<'a> RowDecoder<'a> {
     }
 
     pub(super) fn add(&mut self, mut row: ImportRow) -> Result<(), CtlError> {
-        let (place, flags) = (row.place, row.flags.take());
+        let place = row.place;
+        let flags = row.flags.take();
         let pair = match self.pair_of(row) {
             Ok(pair) => pair,
             Err(reason) => {

@@ -100,7 +100,8 @@ pub(crate) fn import(
     }
     let bar = progress::bytes(length);
     let mut writer = SortingWriter::new(client, survey.has_ttl);
-    let (mut skipped, mut expiring) = (0_u64, 0_u64);
+    let mut skipped = 0_u64;
+    let mut expiring = 0_u64;
     let read = read(bar.wrap_read(input), verdict.format, &mut |decoded| {
         let text = match decoded {
             Decoded::Pair(pair) => {
@@ -151,7 +152,8 @@ pub(crate) fn import(
 /// Reads all rows of `file`, and returns it ready to be read again. For that, the rows of a pipe rest in
 /// a temporary file.
 fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, RowSurvey), CtlError> {
-    let (failed, mut start) = (CtlError::file("read", name), Vec::new());
+    let failed = CtlError::file("read", name);
+    let mut start = Vec::new();
     (&file)
         .take(BUFFER_BYTES as u64)
         .read_to_end(&mut start)

@@ -194,7 +194,7 @@ fn find_corruption(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<Str
             client.request_with_long_timeout(&client.endpoints()[0], request)?;
         // A scrub also reports a corrupt Raft log or backup, which a repair does not cure.
         let is_intact = own.status().is_some_and(|it| it.integrity.damage.is_none());
-        return Ok(scrubbed.damage.filter(|_| !is_intact));
+        return Ok(if is_intact { None } else { scrubbed.damage });
     }
     let log = read_log(dir)?;
     if !durable::exists(&log.state) {

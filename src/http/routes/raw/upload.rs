@@ -69,7 +69,8 @@ impl Upload<'_> {
             attempt += 1;
         };
         if written.replayed && self.returns_to(value).await? {
-            let (write, value) = (&self.write, Some(value.clone()));
+            let write = &self.write;
+            let value = Some(value.clone());
             return write.run(self.app, self.node, self.caller, value).await;
         }
         Ok(written)

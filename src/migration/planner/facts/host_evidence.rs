@@ -54,9 +54,11 @@ impl HostEvidence {
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
         let of_config = service_of_config(config);
-        let unexamined = of_config
-            .as_deref()
-            .filter(|_| unit.is_none() && has_default_data_dir(config));
+        let unexamined = if unit.is_none() && has_default_data_dir(config) {
+            of_config.as_deref()
+        } else {
+            None
+        };
         // A unit whose configuration has lost its data directory is still the same node.
         let owner = unit.or(unexamined);
         let mut backups = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
@@ -71,8 +73,10 @@ impl HostEvidence {
         let found = match ClusterRecord::in_unit(config, owner) {
             Some(record) => {
                 evidence.has_other_members = record.has_other_members;
-                let file = record.files.into_iter().next().filter(|_| record.has_data);
-                file.map(|file| (file, Some(record.data_dir)))
+                match record.files.into_iter().next() {
+                    Some(file) if record.has_data => Some((file, Some(record.data_dir))),
+                    _ => None,
+                }
             }
             None => evidence.sign_without_record(config, unit.or(of_config.as_deref())),
         };

@@ -110,7 +110,8 @@ pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<Str
 
 /// The data directory has data, but not the data that this node last ran on.
 pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
-    let (dir, record) = (dir.absolute(), &foreign.record);
+    let dir = dir.absolute();
+    let record = &foreign.record;
     let shown = dir.path().display();
     let problem = match &foreign.missing_mount {
         Some(mount) => format!(
@@ -132,9 +133,10 @@ pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
             record.data_dir.display()
         ),
     };
-    let keep = match foreign.is_new {
-        true => format!("touch {}", shell_quote::path(&dir.start_empty())),
-        false => shell_quote::remove(&record.files),
+    let keep = if foreign.is_new {
+        format!("touch {}", shell_quote::path(&dir.start_empty()))
+    } else {
+        shell_quote::remove(&record.files)
     };
     format!(
         "{problem}. Only if {shown} has the data that the node should serve from now on, run: {keep}"

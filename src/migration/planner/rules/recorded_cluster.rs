@@ -29,7 +29,8 @@ pub(super) fn check(
     let Some(record) = &directory.record else {
         return Ok(None);
     };
-    let (identity, applied) = (contents.identity(), contents.state.last_applied);
+    let identity = contents.identity();
+    let applied = contents.state.last_applied;
     let agreed = identity
         .filter(|it| !it.provisional)
         .map(|it| it.cluster_id.clone());
@@ -50,9 +51,10 @@ pub(super) fn check(
             return Ok(Some(emptied));
         }
         // The files of a legacy node that never had a cluster are empty, and may stay so for good.
-        let may_be_empty = match directory.is_legacy {
-            true => is_mounted,
-            false => node.join || node.members.len() > 1,
+        let may_be_empty = if directory.is_legacy {
+            is_mounted
+        } else {
+            node.join || node.members.len() > 1
         };
         return if may_be_empty || !record.has_data {
             Ok(None)
