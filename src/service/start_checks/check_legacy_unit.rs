@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::LoadedConfig;
+use crate::config::launch::Launch;
 use crate::config::legacy_unit::{DROP_IN, NO_DATA, PENDING_FILE, VARIABLE, value_in};
+use crate::config::translate::Translation;
 use crate::config::values::Backend;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote, sqlite_vfs};
@@ -18,6 +20,8 @@ use crate::migration::summary::DataSummary;
 use crate::os::own_unit;
 use crate::service::error::NodeError;
 
+/// The package keeps the program that it replaces under this name.
+const REPLACED_PROGRAM: &str = "/usr/bin/aspen-node.legacy";
 const MAX_DROP_IN_BYTES: u64 = 1 << 16;
 
 /// The variables of this process. A wrapper such as `su` may have dropped the one from the drop-in.
@@ -36,13 +40,41 @@ pub(in crate::service) fn environment() -> Vec<(OsString, OsString)> {
 
 /// A legacy unit without its drop-in could lead this program to an empty directory. No legacy unit asks
 /// for notifications.
-pub(in crate::service) fn require_finished_installation() -> Result<(), NodeError> {
-    let may_be_legacy_unit =
-        own_unit::enclosing_service().is_some() && std::env::var_os("NOTIFY_SOCKET").is_none();
-    if may_be_legacy_unit && durable::exists(Path::new(PENDING_FILE)) {
+pub(in crate::service) fn refuse_unprepared_unit() -> Result<(), NodeError> {
+    if own_unit::enclosing_service().is_none() || std::env::var_os("NOTIFY_SOCKET").is_some() {
+        return Ok(());
+    }
+    if durable::exists(Path::new(PENDING_FILE)) {
         return Err(NodeError::UnfinishedInstallation);
     }
+    // `aspenctl upgrade --keep-unit` sets this variable.
+    let is_kept = std::env::var_os("ASPEN_CLUSTER__STORAGE_BACKEND").is_some();
+    if !is_kept
+        && durable::exists(Path::new(REPLACED_PROGRAM))
+        && let Some(dir) = legacy_data_dir()
+        && durable::exists(&dir.legacy_metadata())
+        && !durable::exists(&dir.lock())
+    {
+        let refusal = NodeError::NeedsUpgrade(format!(
+            "{} has the data of a legacy node, but the installation did not find this unit. Install the \
+             package again, or set {VARIABLE}=yes to start with the legacy settings",
+            dir.path().display()
+        ));
+        return Err(NodeError::InLegacyUnit(Box::new(refusal)));
+    }
     Ok(())
+}
+
+/// The directory that the legacy program would use in place of this process.
+fn legacy_data_dir() -> Option<DataDir> {
+    let text = |word: OsString| word.to_string_lossy().into_owned();
+    let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    let launch = Launch {
+        arguments: std::env::args_os().map(text).collect(),
+        variables: variables.collect(),
+        directory: std::env::current_dir().ok()?,
+    };
+    Some(DataDir::new(Translation::of(&launch).ok()?.data_dir))
 }
 
 /// Fails if the node needs more than a restart. `found_in` is the value of [`VARIABLE`].

@@ -139,6 +139,8 @@ fn a_node_that_needs_more_than_a_restart_fails_before_any_file_changes() {
     node_with(&host, "member", ("cluster", 2), 8082, sqlite);
     node_with(&host, "volatile", ("young", 1), 8083, "");
     node_with(&host, "moved", ("young", 1), 8084, sqlite);
+    node_with(&host, "unseen@a", ("young", 1), 8085, sqlite);
+    host.ok("systemctl disable -q --now unseen@a");
     let printed = host.dpkg("-i /root/this");
     assert!(printed.contains("volatile.service keeps its keys in memory"));
     host.ok(&format!("{TO_SQLITE}; mv /srv/8084 /srv/elsewhere"));
@@ -157,6 +159,9 @@ fn a_node_that_needs_more_than_a_restart_fails_before_any_file_changes() {
         println!("{journal}");
         assert!(journal.contains(reason) && journal.contains("run: aspenctl upgrade"));
     }
+    host.ok("systemctl start unseen@a");
+    host.wait_until("journalctl -u unseen@a | grep 'did not find this unit'");
+    host.ok("systemctl stop unseen@a");
     assert_eq!(files(), before);
 
     open.ctl("upgrade --unit open --keep-unit");

@@ -197,7 +197,9 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             if options.with_others {
                 plan.found.add_fields(json!(member::MemberFacts::default()));
             }
-            return plan.carry_out(consent, json, || to_sqlite::summary(found, &host));
+            let summary =
+                || to_sqlite::summary(found, prepared_unit::rollback_command(found, &host));
+            return plan.carry_out(consent, json, summary);
         }
         _ => {
             let units = candidates

@@ -10,6 +10,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::facts::programs::{is_packaged_node, kept_name};
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::rollback;
 use crate::ctl::host::service::{NODE_PROGRAM, drop_ins, is_packaged_unit};
 use crate::ctl::host::steps::{FileStep, Step};
 use crate::ctl::host::systemd::{self, systemctl};
@@ -121,6 +122,14 @@ fn variable_line(node: &FoundNode) -> Option<String> {
     }
     let variable = format!("{}={found_in}", legacy_unit::VARIABLE);
     Some(format!("Environment={}", drop_ins::quoted(&variable)))
+}
+
+/// `None` unless the node is in a prepared unit, and could go back.
+pub(super) fn rollback_command(node: &FoundNode, host: &HostFacts) -> Option<String> {
+    let works = node.is_prepared()
+        && kept_unit::record_of_prepared(node)
+            .is_ok_and(|record| rollback::problem(&record, host).is_none());
+    works.then(|| host.command_for("rollback", &node.unit.name))
 }
 
 fn next_step(node: &FoundNode, is_replaced: bool, host: &HostFacts) -> String {

@@ -10,11 +10,10 @@ use crate::config::sections::Sections;
 use crate::config::values::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::facts::start::StartFacts;
 use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures, summary};
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::rollback;
 use crate::ctl::host::service::backend_choice::text_with_sqlite;
 use crate::ctl::host::steps::{ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::fs::durable;
@@ -179,17 +178,12 @@ pub(super) fn choose_sqlite(launch: &mut Launch) {
     }
 }
 
-pub(super) fn summary(node: &FoundNode, host: &HostFacts) -> FactSheet {
+/// `rollback` is the command that goes back, if one does.
+pub(super) fn summary(node: &FoundNode, rollback: Option<String>) -> FactSheet {
     let mut sheet = FactSheet::new(format!("Done. {} serves from SQLite.", node.unit.name));
     summary::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
     let unit = &node.unit.name;
-    let mut rollback = "/usr/share/doc/aspen/docs/migrate/manual.md".to_owned();
-    if node.is_prepared()
-        && let Ok(record) = super::record_of_prepared(node)
-        && rollback::problem(&record, host).is_none()
-    {
-        rollback = host.command_for("rollback", unit);
-    }
+    let rollback = rollback.unwrap_or("/usr/share/doc/aspen/docs/migrate/manual.md".to_owned());
     let fields = json!({"service": unit, "rollback": rollback});
     sheet.add("rollback", &rollback, fields);
     sheet
