@@ -93,11 +93,14 @@ impl CredentialSource {
 
     /// Fails if this user may not look. A dangling link counts as a file, so that reading it fails.
     pub(crate) fn file(&self) -> io::Result<Option<PathBuf>> {
-        let encrypted = STORES.map(|store| format!("{store}.encrypted"));
-        let encrypted = encrypted.iter().filter(|_| self.setting != LOAD);
-        for store in encrypted.map(String::as_str).chain(STORES) {
+        let mut stores = Vec::new();
+        if self.setting != LOAD {
+            stores.extend(STORES.map(|store| format!("{store}.encrypted")));
+        }
+        stores.extend(STORES.map(str::to_owned));
+        for store in stores {
             // An absolute name replaces the store's path.
-            let file = Path::new(store).join(&self.name);
+            let file = Path::new(&store).join(&self.name);
             match file.symlink_metadata() {
                 Ok(_) => return Ok(Some(file)),
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),

@@ -54,11 +54,15 @@ enum OwnerRights {
 impl OpenAccess {
     pub(super) fn of(http: &HttpSection) -> Self {
         let has_admin_token = http.admin_token.is_some() || http.second_admin_token.is_some();
-        let keys = match () {
-            () if http.has_token_for_keys() => return Self::default(),
-            () if http.open_keys => OpenKeys::ToAll,
-            () if http.insecure || !has_admin_token => OpenKeys::ToThisMachine,
-            () => OpenKeys::Closed,
+        if http.has_token_for_keys() {
+            return Self::default();
+        }
+        let keys = if http.open_keys {
+            OpenKeys::ToAll
+        } else if http.insecure || !has_admin_token {
+            OpenKeys::ToThisMachine
+        } else {
+            OpenKeys::Closed
         };
         let owner = match (has_admin_token, http.insecure) {
             (false, _) => OwnerRights::Admin,
