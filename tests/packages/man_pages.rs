@@ -21,5 +21,5 @@ fn the_formatter_finds_nothing_to_complain_of() {
     let (dir, mut shell) = (scratch(), Command::new("sh"));
     shell.args(["-euc", script]).arg(package).current_dir(&*dir);
     let run = finished(&shell.output().unwrap());
-    assert_eq!((run.code, &*run.err, run.out.lines().count()), (0, "", 4));
+    assert_eq!((run.code, &*run.err, run.out.lines().count()), (0, "", 3));
 }
