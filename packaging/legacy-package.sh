@@ -84,6 +84,17 @@ put_shared_files() {
   rm -f "$state/undo"
 }
 
+# prepare_units [first]: has the legacy units run this release, and prints the next step. The first start
+# of a new node decides which cluster its data belongs to, so the package leaves it to the operator.
+prepare_units() {
+  advice=$(! has_systemd || aspenctl upgrade --prepare-units) || :
+  if [ "$advice" ]; then
+    echo "$advice"
+  elif [ "${1:-}" = first ]; then
+    echo "No node was started. For a new one, look at /etc/aspen/config.toml, then: systemctl enable --now aspen-node"
+  fi
+}
+
 # may_give_back: false once this release has opened a node's data, unless that node was rolled back.
 # On such data, the legacy program would lose writes or start empty.
 may_give_back() {

@@ -82,8 +82,7 @@ fi
 put_shared_files %{originals} %{shared_files} || exit
 systemd-sysusers aspen.conf
 ! has_systemd || journalctl --update-catalog
-[ "$1" -ge 2 ] || echo "No node was started. For a new one, look at /etc/aspen/config.toml, then: systemctl enable --now aspen-node"
-! has_systemd || aspenctl upgrade --prepare-units
+if [ "$1" -ge 2 ]; then prepare_units; else prepare_units first; fi
 # The scriptlets of an older package of this name are still to run, when its files are gone. They must restart no node.
 if has_systemd && [ -e "$state/owned" ]; then
   for unit in aspen-node.service $(sed -n 's|.*/\([^/]*\.service\)$|\1|p' "$state/owned"); do

@@ -92,9 +92,17 @@ pub(in crate::service) fn require_plain_start(
         shell_quote::path(&dir.start_empty())
     );
     if !loaded.is_given("cluster.storage_backend") || cluster.storage_backend == Backend::Memory {
+        let remedy = if durable::exists(&dir.redb()) || durable::exists(&dir.sqlite()) {
+            format!(
+                "To serve the data in {}, set it to sqlite",
+                dir.path().display()
+            )
+        } else {
+            to_start_empty
+        };
         return Err(NodeError::NeedsUpgrade(format!(
-            "ASPEN_STORAGE_BACKEND is neither redb nor sqlite, so the legacy node kept its keys in memory. \
-             {to_start_empty}"
+            "ASPEN_STORAGE_BACKEND is neither redb nor sqlite, so the legacy program would keep its keys in \
+             memory. {remedy}"
         )));
     }
     sqlite_vfs::install();

@@ -11,7 +11,8 @@ const TO_SQLITE: &str = "sed -i s/=redb/=sqlite/ /etc/default/aspen-node";
 /// The legacy program ignored the state directory, and kept its data below the working directory.
 const UNIT: &str = "[Service]\nUser=kv\nStateDirectory=kv\nWorkingDirectory=/srv/kv\n\
                     EnvironmentFile=/etc/default/aspen-node\nExecStart=/usr/bin/aspen-node --node-id 1\n\
-                    Restart=always\n[Install]\nWantedBy=multi-user.target\n";
+                    RestrictAddressFamilies=AF_INET AF_INET6\nRestart=always\n\
+                    [Install]\nWantedBy=multi-user.target\n";
 const SPEC: &str = "Name: aspen\nVersion: 0.0.9\nRelease: 1\nSummary: t\nLicense: t\nBuildArch: noarch\n\
                     AutoReq: no\n%description\nt\n%install\ncp -a /root/old/. %{buildroot}\n%files\n\
                     /usr/bin/aspen-node\n/usr/lib/systemd/system/aspen-node.service\n\
@@ -106,6 +107,7 @@ fn a_legacy_package_is_upgraded_restarted_written_to_rebooted_and_rolled_back() 
                 "{journal}"
             );
         }
+        assert_eq!(host.property("aspen-node", "Type"), "notify");
         host.ok(&format!("{TO_SQLITE}; systemctl restart aspen-node"));
         node.assert_upgraded();
         node.write("later");
@@ -126,6 +128,23 @@ fn a_legacy_package_is_upgraded_restarted_written_to_rebooted_and_rolled_back() 
         node.assert_upgraded();
         assert_eq!(node.starts_on_redb(), 1);
     }
+}
+
+#[test]
+fn a_node_that_the_legacy_package_stops_is_started_again_and_one_that_was_stopped_before_is_not() {
+    let Some(host) = with_legacy_package(Kind::Deb) else {
+        return;
+    };
+    let node = packaged_node(&host);
+    let variables = "EnvironmentFile=/etc/default/aspen-node";
+    node_with(&host, "resting", ("young", 1), 8081, variables);
+    let prerm = "/var/lib/dpkg/info/aspen.prerm";
+    host.write(prerm, "#!/bin/sh\nsystemctl stop aspen-node\n");
+    host.ok(&format!("systemctl stop resting; chmod +x {prerm}"));
+
+    let printed = host.dpkg("-i /root/this");
+    assert!(node.health().contains(r#""storage":"redb""#), "{printed}");
+    assert_eq!(host.property("resting", "ActiveState"), "inactive");
 }
 
 #[test]

@@ -16,8 +16,10 @@ use crate::ctl::host::service::NODE_PROGRAM;
 use crate::ctl::host::service::backend_choice::text_with_sqlite;
 use crate::ctl::host::service::drop_ins::quoted;
 use crate::ctl::host::systemd::trial;
-use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
 use crate::fs::durable;
+
+const FAMILIES: &str = "RestrictAddressFamilies";
 
 /// The legacy program, and how its unit starts it.
 pub(super) struct Program {
@@ -142,7 +144,7 @@ impl Program {
 
 /// The lines with which `systemctl start` waits until the node serves, if the node can tell systemd so.
 pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<String> {
-    let settings = node.unit.settings();
+    let mut settings = node.unit.settings();
     let launch = node.launch();
     // A wrapper that drops this variable also drops the one with the address for notifications.
     let has_variables = launch.variables.contains_key("INVOCATION_ID");
@@ -154,14 +156,23 @@ pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<St
     let is_simple = settings
         .last("Type")
         .is_none_or(|it| ["simple", "exec", "idle"].contains(&it.value.as_str()));
-    if has_variables
-        && is_understood
-        && is_simple
-        && trial::can_report_readiness(&node.unit.name, &settings)
-    {
-        return notify_lines(&settings, "all");
+    if !(has_variables && is_understood && is_simple) {
+        return Vec::new();
     }
-    Vec::new()
+    let mut lines = notify_lines(&settings, "all");
+    // The legacy program needed no local socket, so its unit may forbid them.
+    if settings
+        .last(FAMILIES)
+        .is_some_and(|it| !it.value.starts_with('~'))
+    {
+        let local_sockets = Directive::new("Service", FAMILIES, "AF_UNIX");
+        lines.push(local_sockets.to_string());
+        settings.0.push(local_sockets);
+    }
+    if !trial::can_report_readiness(&node.unit.name, &settings) {
+        lines.clear();
+    }
+    lines
 }
 
 fn notify_lines(settings: &UnitSettings, access: &str) -> Vec<String> {
