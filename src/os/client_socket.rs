@@ -64,7 +64,7 @@ impl ClientSocket {
 
 fn tcp_info(socket: RawFd) -> nix::Result<libc::tcp_info> {
     let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
-    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    let mut length = libc::socklen_t::try_from(size_of_val(&info)).or(Err(Errno::EINVAL))?;
     let buffer = info.as_mut_ptr().cast();
     // SAFETY: the kernel writes at most `length` bytes, and `info` has that many.
     let result = unsafe {
