@@ -63,7 +63,7 @@ fn pages() -> [Page; 3] {
             see_also: "aspenctl(1), aspen-migrate(1), journalctl(1), systemd.service(5)",
         },
         Page {
-            command: aspen::offline::MigrateArguments::command(),
+            command: aspen::migration::cli::MigrateArguments::command(),
             section: "1",
             more: Vec::new(),
             see_also: "aspen-node(8), aspenctl(1), sqlite3(1)",

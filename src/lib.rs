@@ -70,29 +70,33 @@ pub mod config;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod ctl;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod format;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod fs;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod http;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod migration;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod offline;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod raft;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod service;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod statefile;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod storage;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod telemetry;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod datafile;
 mod input;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod model;
 mod net;
 mod os;
+pub mod protocol;
+pub mod raft_log;
+pub mod recovery;
+pub mod redb;
+pub mod rows;
+pub mod sqlite;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod store;
 
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub use self::{

@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-use aspen::format::redb::header::Header;
-use aspen::format::redb::tree::{self, Scope};
 use aspen::fs::{durable, names};
+use aspen::redb::header::Header;
+use aspen::redb::tree::{self, Scope};
 
 use crate::common::{Result, read_through};
 

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::format::redb::tables;
 use aspen::fs::names;
+use aspen::redb::tables;
 
 use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};
@@ -73,7 +73,7 @@ fn derived(
     name: &str,
     make: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
-    let fingerprint = aspen::statefile::reader::identify(legacy)?.1.fingerprint;
+    let fingerprint = aspen::datafile::reader::identify(legacy)?.1.fingerprint;
     let dir = data_dir().join(format!("{kind}-{fingerprint}"));
     if !dir.exists() {
         eprintln!("making {}", dir.join(name).display());
@@ -128,7 +128,7 @@ pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
     let migrated = migrated(legacy)?;
     derived(legacy, "scattered", work::COPY, |path| {
         let database = rusqlite::Connection::open(path)?;
-        database.execute_batch(aspen::format::sqlite::SCHEMA)?;
+        database.execute_batch(aspen::sqlite::SCHEMA)?;
         database.execute("ATTACH ?1 AS migrated", [migrated.to_string_lossy()])?;
         Ok(database.execute_batch(
             "PRAGMA cache_size = -200000;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use aspen::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
-use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::convert::{Conversion, IfExists, convert, survey};
 use aspen::migration::history::{Record, RunInfo};
 use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationOptions, prepare_keeping};
-use aspen::statefile::read_only_overlay::Overlay;
+use aspen::redb::overlay::Overlay;
+use aspen::rows::kind::Kind;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -309,7 +309,7 @@ fn copy(
     target_kind: Kind,
     parts: &mut BTreeMap<String, f64>,
 ) -> Result<f64> {
-    aspen::fs::sqlite_vfs::install();
+    aspen::sqlite::vfs::install();
     let (target, run_info) = (&dir.join(COPY), RunInfo::now(PROGRAM));
     let clock = Clock::default();
     let request = Conversion {
@@ -338,11 +338,9 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     let locked = LockedDir::take(DataDir::new(dir), PROGRAM)?;
     let prepared = prepare_keeping(&locked, &options, DEFAULT_LOG_KEEP, &clock.control())?;
     // A node's start-up path ends when it has opened the database, so the time includes that step.
-    let access = aspen::format::sqlite::Access::Write;
+    let access = aspen::sqlite::Access::Write;
     let connection = match prepared.storage() {
-        aspen::migration::StorageLocation::Sqlite(path) => {
-            Some(aspen::format::sqlite::open(path, access)?)
-        }
+        aspen::migration::StorageLocation::Sqlite(path) => Some(aspen::sqlite::open(path, access)?),
         _ => None,
     };
     let seconds = started.elapsed().as_secs_f64();

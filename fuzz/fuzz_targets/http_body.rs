@@ -1,8 +1,8 @@
 //! Whatever a body holds, it is refused or becomes a write within the limits.
 #![no_main]
 
-use aspen::format::entry::Plain;
-use aspen::format::limits;
+use aspen::model::entry::Plain;
+use aspen::model::limits;
 use aspen::http::input;
 use libfuzzer_sys::fuzz_target;
 

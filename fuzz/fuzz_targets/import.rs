@@ -27,7 +27,7 @@ fuzz_target!(init: seeds::write(exports()), |file: &[u8]| {
     for format in [None, Some("json"), Some("etcd"), Some("consul")] {
         let (pairs, mut export) = (imported_pairs(file, format), String::new());
         for (key, value) in &pairs {
-            aspen::format::limits::check_pair(key, value).expect("a node accepts it");
+            aspen::model::limits::check_pair(key, value).expect("a node accepts it");
             export += &format!("{}\n", json!({ "key": key, "value": value }));
         }
         assert_eq!(imported_pairs(export.as_bytes(), Some("json")), pairs);

@@ -1,9 +1,9 @@
 //! Whatever a record holds, it is refused or is exactly what is written for it.
 #![no_main]
 
-use aspen::format::entry::{Entry, Vote};
-use aspen::format::idempotency::IdempotencyRecord;
-use aspen::format::raft_metadata;
+use aspen::model::entry::{Entry, Vote};
+use aspen::model::idempotency::IdempotencyRecord;
+use aspen::model::raft_metadata;
 use libfuzzer_sys::fuzz_target;
 use redb::{ReadableDatabase as _, ReadableTable as _};
 

@@ -1,10 +1,10 @@
 //! `aspen-migrate`: converts a state machine between redb and SQLite, offline.
-//! Its command line and its work are in `src/offline/mod.rs`.
+//! Its command line and its work are in `src/migration/cli/mod.rs`.
 
 use std::process::ExitCode;
 
 use aspen::exit;
-use aspen::offline::{MigrateArguments, run, stop_on_signals};
+use aspen::migration::cli::{MigrateArguments, run, stop_on_signals};
 
 fn main() -> ExitCode {
     match exit::command_line::<MigrateArguments>() {

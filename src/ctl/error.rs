@@ -8,14 +8,15 @@ use super::connection::refusal_kind::RefusalKind;
 use super::host::refusal::{self, Refusal};
 use crate::config::ConfigError;
 use crate::config::rewrite::RewriteFailure;
-use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
 use crate::net::certificate::TlsError;
 use crate::os::exit::Exit;
-use crate::raft::{NewClusterError, RebuildError};
-use crate::statefile::reader::SourceError;
+use crate::recovery::new_cluster::NewClusterError;
+use crate::recovery::repair_log::RebuildError;
+use crate::rows::read_error::SourceError;
+use crate::sqlite::OpenError;
 
 /// `EX_UNAVAILABLE`: no node can be asked, or the state of the cluster does not allow the command.
 /// Only `aspenctl` ends with this code.

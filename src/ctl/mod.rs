@@ -36,10 +36,10 @@ use self::host::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
 pub use self::host::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
 use self::host::{join, renew, repair, rollback, rotate, upgrade};
-use crate::format::limits::InvalidWrite;
 use crate::input::address::of_peer as parse_address;
 use crate::input::path::visible_path;
 use crate::input::{quantity, standard_stream};
+use crate::model::limits::InvalidWrite;
 pub use crate::os::process_tree::keeper::run_if_keeper;
 use crate::os::system_resources;
 use crate::telemetry;

@@ -151,7 +151,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 /// never closed, because the library may use the path until the process ends. Without `/proc`, the
 /// result is the plain path, even if it is too long.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
-pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
+pub(crate) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let entry = DirectoryEntry::of(path)?;
     let full = parent(path).canonicalize()?.join(entry.name);
@@ -212,7 +212,7 @@ impl Directory {
 }
 
 /// Opens a directory itself, to sync or to list it.
-pub(super) fn open_to_read(dir: &Path) -> io::Result<File> {
+pub(crate) fn open_to_read(dir: &Path) -> io::Result<File> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let opened = openat(Directory::of(dir)?.file(), ".", flags, Mode::empty())?;
     Ok(opened.into())
@@ -240,7 +240,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
 }
 
 /// A name in a directory, whatever it leads to.
-pub(super) struct DirectoryEntry<'p> {
+pub(crate) struct DirectoryEntry<'p> {
     directory: Directory,
     name: &'p OsStr,
 }

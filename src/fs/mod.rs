@@ -13,8 +13,9 @@
 //! - `shell_quote`: paths, quoted for the commands that messages print.
 
 pub mod attributes_and_quota;
-mod directory_handle;
+pub(crate) mod directory_handle;
 pub mod durable;
+pub(crate) mod enospc_retry;
 pub mod lock;
 pub mod names;
 pub mod open_elsewhere;
@@ -23,7 +24,6 @@ pub(crate) mod privacy;
 pub(crate) mod reserve;
 pub mod same_file;
 pub mod shell_quote;
-pub mod sqlite_vfs;
 pub(crate) mod temporary_file;
 
 /// What optional files, such as those of a sort, leave free of a volume. The reserve of a node

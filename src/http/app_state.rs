@@ -15,9 +15,9 @@ use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
 use crate::config::values::BackupKind;
-use crate::format::wire::api::responses::LiveMigration;
 use crate::migration::history::Record;
 use crate::migration::live_state::LiveHandle;
+use crate::protocol::api::responses::LiveMigration;
 use crate::raft::{Member, Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");

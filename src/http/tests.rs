@@ -16,16 +16,16 @@ use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;
 use super::*;
 use crate::config::values::Backend;
-use crate::format::limits;
-use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
+use crate::model::limits;
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::{Member, Node, Options, RaftStatus};
-use crate::storage::Sizes;
-use crate::storage::disk_reserve::Free;
+use crate::store::Sizes;
+use crate::store::disk_reserve::Free;
 
 /// The routes, as the listener of a node without tokens calls them.
 fn router(app: AppState) -> Router {
@@ -220,7 +220,7 @@ async fn single_node(dir: &DataDir) -> Node {
         };
         let control = Control::new(&NoObserver);
         let prepared = migration::prepare(&locked, &options, &control).unwrap();
-        crate::storage::open(&prepared, 1).unwrap()
+        crate::store::open(&prepared, 1).unwrap()
     });
     let options = Options::new(1, "127.0.0.1:7000".parse().unwrap());
     Node::start_with(dir, state_machine, options).await.unwrap()

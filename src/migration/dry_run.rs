@@ -4,18 +4,18 @@
 use std::path::{Path, PathBuf};
 
 use super::convert::preflight::{self, FreeSpace, Problem, Problems};
-use super::convert::{fail_on_problems, survey_at};
+use super::convert::{backup, fail_on_problems, survey_at};
+use super::detect::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
+use super::detect::request::PlanCaller;
 use super::executor::ConversionFiles;
 use super::history::RunInfo;
 use super::legacy::take_over_raft_log;
-use super::planner::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
-use super::planner::request::PlanCaller;
 use super::progress::Control;
-use super::{MigrationError, MigrationOptions, backup};
-use crate::format::Kind;
+use super::{MigrationError, MigrationOptions};
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::statefile::reader::{FileRole, Source};
+use crate::rows::kind::Kind;
 
 /// The settings of the start whose steps are checked.
 pub(crate) struct DryRun<'a> {

@@ -4,29 +4,31 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::backup::{self, Backup};
+use super::convert::backup::{self, Backup};
+use super::convert::original_file::Original;
 use super::convert::{
     Conversion, Converted, Converter, IfExists, convert_with, open_source, rename_into_place,
 };
+use super::detect::decide::table::Decision;
+use super::detect::plan::{LogToTakeOver, RedbToConvert, StartStep};
+use super::detect::standalone::SourceOverrides;
 use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
 use super::history::{Record, RunInfo};
 use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::legacy::{clear_ttls, file_names};
-use super::original_file::Original;
-use super::planner::decide::table::Decision;
-use super::planner::plan::{LogToTakeOver, RedbToConvert, StartStep};
-use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
 use crate::config::rewrite::records_migration;
 use crate::config::values::Backend;
-use crate::format::Kind;
+use crate::datafile::reader::{CheckedPairs, FileRole, Source};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::fs::temporary_file::TemporaryFile;
-use crate::statefile::reader::{CheckedPairs, CommitChoice, FileRole, Source};
-use crate::statefile::writer;
+use crate::redb::build::v3;
+use crate::redb::check::CommitChoice;
+use crate::rows::kind::Kind;
+use crate::sqlite::build;
 
 /// Maximum size of an empty state machine; in redb it takes 1.6 MB.
 const EMPTY_BYTES: u64 = 4 << 20;
@@ -377,8 +379,8 @@ fn state_machine_path(dir: &DataDir, kind: Kind) -> PathBuf {
 fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
     let temporary = TemporaryFile::create(path)?;
     match kind {
-        Kind::Sqlite => writer::sqlite::create_empty(&temporary.path)?,
-        _ => writer::redb::create_empty(&temporary.path, &temporary.file)?,
+        Kind::Sqlite => build::create_empty(&temporary.path)?,
+        _ => v3::create_empty(&temporary.path, &temporary.file)?,
     }
     durable::fsync(&temporary.file, &temporary.path)?;
     rename_into_place(&temporary, path, None)?;
@@ -389,9 +391,9 @@ fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::datafile::reader::tests::some_leaves;
     use crate::migration::convert::convert;
     use crate::migration::progress::{Observer, Phase};
-    use crate::statefile::reader::tests::some_leaves;
 
     struct Silent;
 

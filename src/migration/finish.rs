@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use time::OffsetDateTime;
 
-use super::backup::{self, Backup, retention};
+use super::convert::backup::{self, Backup, retention};
+use super::convert::original_file::Original;
 use super::history::{self, Record};
-use super::original_file::Original;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions};
 use crate::config::rewrite::{
     Migrated, RewriteFailure, RewriteOutcome, names_other_backend, record_migration,
 };
 use crate::config::values::Backend;
-use crate::format::sqlite::{self, Access};
+use crate::datafile::reader::{identify, lock_shared};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::statefile::reader::{identify, lock_shared};
+use crate::sqlite::{self, Access};
 
 /// Retires the source when an earlier start or `aspen-migrate` has already published the copy.
 /// Returns the record with the path of the backup.

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use nix::libc::F_WRLCK;
 
+use super::MigrationError;
+use super::convert::backup;
 use super::convert::preflight::RESERVE_BYTES;
 use super::progress::{Control, MigrationEvent};
-use super::{MigrationError, backup};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, lock, names};
 

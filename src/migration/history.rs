@@ -7,10 +7,10 @@ use rusqlite::{Connection, ffi};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-use crate::format::Kind;
-use crate::format::raft_metadata::LogId;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::DataDir;
+use crate::model::raft_metadata::LogId;
+use crate::rows::kind::Kind;
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
 /// than the longest line.
@@ -86,7 +86,7 @@ pub struct Record {
     pub backup: Option<PathBuf>,
     /// Rows copied.
     pub keys: u64,
-    /// xxh3-128 of all rows; see [`crate::format::digest`].
+    /// xxh3-128 of all rows; see [`crate::model::digest`].
     pub checksum: String,
     /// The number of stored idempotent writes; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]

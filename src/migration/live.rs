@@ -10,18 +10,18 @@
 
 use std::path::Path;
 
+use super::detect::messages::as_migration_error;
+use super::detect::plan::{RedbToConvert, StartStep};
 use super::executor::Executor;
 pub use super::executor::{Begun, LiveSource};
-use super::planner;
-use super::planner::messages::as_migration_error;
-use super::planner::plan::{RedbToConvert, StartStep};
 use super::progress::Control;
-use super::{MigrationError, MigrationOptions, Prepared};
+use super::{MigrationError, MigrationOptions, Prepared, detect};
 use crate::config::values::MigrationMode;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::statefile::reader::{CommitChoice, SourceError};
+use crate::redb::check::CommitChoice;
+use crate::rows::read_error::SourceError;
 
 /// Like [`prepare_keeping`](super::prepare_keeping). But if redb is to be migrated to SQLite, it
 /// only opens the source, and takes over the end of a legacy Raft log.
@@ -64,7 +64,7 @@ pub(crate) fn convert_again(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
-    let steps = planner::plan_retry(dir, commit).map_err(|error| as_migration_error(error, dir))?;
+    let steps = detect::plan_retry(dir, commit).map_err(|error| as_migration_error(error, dir))?;
     execute_while_serving(dir, options, &steps, control)
 }
 

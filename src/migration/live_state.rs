@@ -5,7 +5,7 @@ use std::sync::mpsc::Sender;
 
 use tokio::sync::watch;
 
-use crate::format::wire::api::responses::LiveMigration;
+use crate::protocol::api::responses::LiveMigration;
 
 pub(crate) enum LiveCommand {
     Retry,

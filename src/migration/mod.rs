@@ -28,7 +28,6 @@
 //!
 //! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
 
-pub mod backup;
 pub mod convert;
 pub(crate) mod dry_run;
 pub(crate) mod executor;
@@ -36,11 +35,11 @@ pub mod history;
 pub mod legacy;
 pub mod live;
 pub(crate) mod live_state;
-pub mod original_file;
-pub mod planner;
 pub mod progress;
-pub(crate) mod summary;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod cli;
+pub mod detect;
 mod error;
 mod finish;
 mod hard_links;
@@ -48,19 +47,19 @@ mod remove_leftovers;
 
 use std::path::{Path, PathBuf};
 
+use self::detect::messages;
+use self::detect::plan::{LogToTakeOver, StartPlan, StartWarning};
+use self::detect::request::{PlanCaller, StartRequest};
+use self::detect::standalone::SourceOverrides;
 use self::executor::Executor;
 use self::history::Record;
 use self::legacy::take_over_raft_log;
-use self::planner::messages;
-use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
-use self::planner::request::{PlanCaller, StartRequest};
-use self::planner::standalone::SourceOverrides;
 use self::progress::{Control, MigrationEvent};
 use crate::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
+use crate::datafile::reader::{FileRole, Source, identify};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::statefile::reader::{FileRole, Source, identify};
 
 pub use self::error::{MigrationError, Refused};
 
@@ -167,7 +166,7 @@ fn plan_without_node(
     mode: MigrationMode,
     control: &Control<'_>,
 ) -> Result<StartPlan, MigrationError> {
-    let mut plan = planner::plan_start(&StartRequest {
+    let mut plan = detect::plan_start(&StartRequest {
         dir,
         backend: options.backend,
         mode,

@@ -5,12 +5,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::detect::decide::table::Decision;
 use super::history::HistoryError;
-use super::planner::decide::table::Decision;
 use crate::config::rewrite::RewriteError;
 use crate::os::system_resources::Exhausted;
-use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, StepControl, VerifiedPart};
-use crate::statefile::reader::{Metadata, Unsortable};
+use crate::rows::control::{CopyControl, CopyObserver, StepControl, VerifiedPart};
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::Unsortable;
 
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

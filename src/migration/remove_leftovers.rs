@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::MigrationError;
-use super::backup;
+use super::convert::backup;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 

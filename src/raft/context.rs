@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use super::disk::apply_blocked::ApplyCondition;
 use super::disk::write_gate::WriteGate;
 use super::network::Peers;
-use super::store::expiry_timers::ExpiryTimers;
-use super::store::purge_floor::PurgeFloor;
-use super::store::state_machine::Raft;
-use super::store::watch_history::WatchHistory;
-use crate::format::wire::report::Report;
-use crate::storage::StateMachine;
-use crate::storage::disk_reserve::Space;
-use crate::storage::log::Log;
+use super::storage::purge_floor::PurgeFloor;
+use super::storage::state_machine::Raft;
+use super::ttl::timers::ExpiryTimers;
+use super::watch::history::WatchHistory;
+use crate::protocol::report::Report;
+use crate::raft_log::Log;
+use crate::store::StateMachine;
+use crate::store::disk_reserve::Space;
 
 /// The handles that most parts of a running node need; cheap to clone.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
 

@@ -20,58 +20,53 @@
 //!   full disk is an exception: the node waits for space. So is a corrupt state machine: see
 //!   `corruption`.
 
-mod client;
 mod context;
-mod corruption;
+pub(crate) mod core_state;
+pub(crate) mod corruption;
 mod disk;
 mod error;
-mod identity;
-mod leader;
-mod member_count_limits;
+pub(crate) mod identity;
+mod liveness;
+mod membership;
 mod network;
 mod node;
 mod options;
-mod rebuild;
 mod requests;
+mod router;
 mod run_state;
 mod server;
-mod start;
-mod start_error;
-mod store;
-mod tasks;
+pub(crate) mod snapshot;
+pub(crate) mod start;
+pub(crate) mod start_error;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod timing;
+pub(crate) mod ttl;
 mod types;
+pub(crate) mod watch;
 
-pub(crate) use self::client::requester::Requester;
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
 pub(crate) use self::identity::predecessors::Predecessors;
-pub use self::member_count_limits::MAX_VOTERS;
+pub use self::membership::limits::MAX_VOTERS;
 pub(crate) use self::network::traffic::longest_transfer;
 pub(crate) use self::network::transport::own_user::OwnUserTcp;
 pub use self::network::transport::tcp::{Connection, Listener, Tcp, Transport};
 pub(crate) use self::network::transport::tls::PeerTls;
 pub use self::network::transport::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
-pub use self::node::{Watch, WatchError};
 pub use self::options::Options;
-pub(crate) use self::rebuild::Rebuild;
-pub(crate) use self::rebuild::repair_log::{RebuildError, RepairLog};
-pub(crate) use self::rebuild::salvage::{Loss, Salvage};
 pub(crate) use self::requests::KeyAt;
 pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
+pub(crate) use self::router::requester::Requester;
 pub(crate) use self::server::respond_while_migrating::respond_while_migrating;
-pub use self::start::force_new_cluster::{
-    NewCluster, NewClusterError, Owner, RecoveryRecord, owner,
-};
-pub(crate) use self::start::force_new_cluster::{assign_cluster, found_cluster};
 pub use self::start_error::StartError;
-pub use self::store::changes::KeyChange;
-pub use self::store::watch_history::{ChangeBatch, KeyFilter};
-pub use crate::format::wire::api::responses::{Member, Members};
-pub use crate::format::wire::peer::{MemberCondition, MigrationProgress};
+pub use self::watch::changes::KeyChange;
+pub use self::watch::history::{ChangeBatch, KeyFilter};
+pub use self::node::watch::{Watch, WatchError};
+pub use crate::protocol::api::responses::{Member, Members};
+pub use crate::protocol::peer::{MemberCondition, MigrationProgress};

@@ -11,8 +11,8 @@ use super::disk::health::LockReport;
 use super::identity::predecessors::Predecessors;
 use super::network::transport::tcp::{Tcp, Transport};
 use crate::config::values::{DEFAULT_LOG_KEEP, Protection};
-use crate::format::wire::member_settings::ApiProtection;
-use crate::storage::log::Disk;
+use crate::protocol::member_settings::ApiProtection;
+use crate::raft_log::Disk;
 
 /// The options with which a node starts.
 #[derive(Clone, Debug)]

@@ -4,13 +4,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::format::log_records::identity_corrupt;
-use crate::format::raft_metadata::RecordError;
+use crate::model::log_records::identity_corrupt;
+use crate::model::raft_metadata::RecordError;
 use crate::net::certificate::TlsError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
-use crate::storage::StorageError;
-use crate::storage::log::LogError;
+use crate::raft_log::LogError;
+use crate::store::StorageError;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]

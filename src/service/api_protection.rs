@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::config::sections::HttpSection;
 use crate::config::values::Secret;
-use crate::format::wire::member_settings::{
-    ApiProtection, RoleSummary, TokenDigest, hash_of_rights,
-};
 use crate::http::ListenerAccess;
+use crate::protocol::member_settings::{ApiProtection, RoleSummary, TokenDigest, hash_of_rights};
 
 /// `access` must have applied `http`.
 pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProtection {

@@ -10,12 +10,12 @@ use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::http::TlsError;
 use crate::migration::MigrationError;
-use crate::migration::planner::messages::{self, ExplainedError};
+use crate::migration::detect::messages::{self, ExplainedError};
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::system_resources::TooFewFiles;
 use crate::os::threads::NoThread;
 use crate::raft::StartError;
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::{Chain, TelemetryError, events};
 
 /// Why a node ends with an error: while it starts, serves or stops.

@@ -9,7 +9,7 @@ use super::Lifecycle;
 use super::progress::{StartProgress, StartStage};
 use crate::http::NodePhase;
 use crate::raft::{LockReport, Options};
-use crate::storage::StateMachine;
+use crate::store::StateMachine;
 
 /// How often progress is checked.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);

@@ -61,7 +61,7 @@ use crate::migration::MigrationOptions;
 use crate::os::blocking_pool::blocking;
 use crate::os::systemd_notify::Notify;
 use crate::raft;
-use crate::storage::{LiveEngine, StateMachine};
+use crate::store::{LiveEngine, StateMachine};
 use crate::telemetry::events;
 
 /// Name and version, for the record of a migration.

@@ -12,12 +12,12 @@ use super::{NodeArguments, api_protection, own_credentials};
 use crate::config::LoadedConfig;
 use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
 use crate::config::values::Protection;
-use crate::format::wire::member_settings::ApiProtection;
 use crate::fs::{durable, names};
 use crate::http::ListenerAccess;
 use crate::migration::history;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
+use crate::protocol::member_settings::ApiProtection;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 

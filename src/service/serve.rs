@@ -11,12 +11,12 @@ use super::error::NodeError;
 use super::http_server::HttpServer;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, OpenStorage, record_cluster, record_members, reload};
-use crate::format::wire::api::responses::without_node_id;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
+use crate::protocol::api::responses::without_node_id;
 use crate::raft::{Node, RaftStatus};
-use crate::storage::{StateMachine, StorageError};
+use crate::store::{StateMachine, StorageError};
 use crate::telemetry::{self, events};
 
 /// How often the node checks whether the data directory still exists. Writes to removed files can

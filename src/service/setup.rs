@@ -13,7 +13,7 @@ use super::{Lifecycle, NodeArguments, own_credentials};
 use crate::config::{ConfigError, LoadedConfig, legacy_unit};
 use crate::fs::names::DataDir;
 use crate::http::ListenerAccess;
-use crate::migration::planner::standalone;
+use crate::migration::detect::standalone;
 use crate::os::system_resources;
 use crate::os::systemd_notify::Notify;
 use crate::telemetry;

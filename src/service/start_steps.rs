@@ -21,7 +21,7 @@ use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::system_resources::sigbus;
 use crate::os::threads;
 use crate::raft::{self, Node, StartError};
-use crate::storage::{self, LiveEngine, StateMachine, StorageError, disk_reserve};
+use crate::store::{self, LiveEngine, StateMachine, StorageError, disk_reserve};
 use crate::telemetry::{self, events};
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
@@ -252,7 +252,7 @@ fn open_state_machine(
     private_files::close_data(dir);
     let mut live_backend = None;
     let state_machine: Arc<dyn StateMachine> = match files.to_open {
-        Begun::Prepared(prepared) => storage::open(&prepared, pool_size)?,
+        Begun::Prepared(prepared) => store::open(&prepared, pool_size)?,
         Begun::Live(source) => {
             let backend = Arc::new(LiveEngine::open(*source, dir, pool_size)?);
             live_backend = Some(Arc::clone(&backend));

@@ -20,7 +20,7 @@ fn nothing_that_the_last_release_offered_is_renamed_or_removed() {
     let mut offered = Lines::new();
     for command in [
         aspen::service::NodeArguments::command(),
-        aspen::offline::MigrateArguments::command(),
+        aspen::migration::cli::MigrateArguments::command(),
         aspen::ctl::CtlArguments::command(),
     ] {
         add_command(&mut offered, "", &command);

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use aspen::config::values::DEFAULT_LOG_KEEP;
-use aspen::format::entry::{Change, Entry, Payload};
-use aspen::format::raft_metadata::{self, LogId};
+use aspen::model::entry::{Change, Entry, Payload};
+use aspen::model::raft_metadata::{self, LogId};
 use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver};
 use common::client::{put, value};
 use common::fixture::{self, Scratch};

@@ -17,7 +17,7 @@ fn unchecked(command: &Command) -> Vec<String> {
 #[test]
 fn every_path_is_checked_for_invisible_characters() {
     assert_eq!(
-        unchecked(&aspen::offline::MigrateArguments::command()),
+        unchecked(&aspen::migration::cli::MigrateArguments::command()),
         [""; 0]
     );
     assert_eq!(unchecked(&aspen::ctl::CtlArguments::command()), [""; 0]);

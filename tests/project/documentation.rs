@@ -276,7 +276,7 @@ fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
 fn commands() -> Vec<clap::Command> {
     let programs = [
         aspen::service::NodeArguments::command(),
-        aspen::offline::MigrateArguments::command(),
+        aspen::migration::cli::MigrateArguments::command(),
         aspen::ctl::CtlArguments::command(),
     ];
     let mut commands: Vec<_> = programs.into_iter().flat_map(with_subcommands).collect();

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use aspen::format::entry::{Change, Idempotent, Outcome as Applied, Plain, Request, Transaction};
+use aspen::model::entry::{Change, Idempotent, Outcome as Applied, Plain, Request, Transaction};
 use aspen::raft::{AppliedWrite, Consistency, Node, RequestError};
-use aspen::storage::Range;
+use aspen::store::Range;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

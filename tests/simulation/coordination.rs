@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aspen::format::entry::{Outcome, Request, Transaction};
+use aspen::model::entry::{Outcome, Request, Transaction};
 use aspen::raft::{Consistency, KeyFilter, Node, WatchError};
 use common::watched::{COUNTER, LOCK, TTL, Watched};
 use tokio::time::sleep;

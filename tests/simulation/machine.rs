@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aspen::config::values::{Backend, Protection, Secret};
-use aspen::format::entry::Request;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::MigrationOptions;
 use aspen::migration::live::{self, Begun};
 use aspen::migration::progress::Control;
+use aspen::model::entry::Request;
 use aspen::raft::{self, CommandError, Consistency, Node};
-use aspen::storage::{self, CatchUp, LiveEngine, StateDigests, StateMachine};
+use aspen::store::{self, CatchUp, LiveEngine, StateDigests, StateMachine};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -208,7 +208,7 @@ impl Machine {
         let (control, mut migrating, mut copy) = (Control::new(&NoObserver), None, None);
         let state_machine: Arc<dyn StateMachine> =
             match live::begin(&locked, &options, LOG_KEEP, &control)? {
-                Begun::Prepared(prepared) => storage::open(&prepared, 2)?,
+                Begun::Prepared(prepared) => store::open(&prepared, 2)?,
                 Begun::Live(source) => migrating
                     .insert(Arc::new(LiveEngine::open(*source, &dir, 2)?))
                     .clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aspen::format::entry::{Request, Transaction};
+use aspen::model::entry::{Request, Transaction};
 use aspen::raft::{KeyFilter, Node};
 use parking_lot::Mutex;
 use tokio::time::timeout;

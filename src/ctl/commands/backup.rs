@@ -27,14 +27,14 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file::{complete, create};
 use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
-use crate::format::raft_metadata::LogId;
-use crate::format::sqlite;
-use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
+use crate::datafile::reader::Source;
 use crate::fs::temporary_file::{self, TemporaryFile};
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
-use crate::statefile::reader::Source;
+use crate::model::raft_metadata::LogId;
+use crate::sqlite;
+use crate::sqlite::vfs::arriving_pages::ArrivingPages;
 
 /// The prefix of the names of backups in a directory.
 const PREFIX: &str = "aspen-";

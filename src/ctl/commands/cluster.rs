@@ -8,8 +8,8 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::requests::{Lead, NewMember, Role};
-use crate::format::wire::api::responses::{Leader, Member, Members};
+use crate::protocol::api::requests::{Lead, NewMember, Role};
+use crate::protocol::api::responses::{Leader, Member, Members};
 
 /// Whether a node reports that it is ready; `false` also if it does not answer.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {

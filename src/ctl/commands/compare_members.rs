@@ -10,7 +10,7 @@ use crate::ctl::connection::client::{Client, HttpRequest, parse_response, reques
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::responses::{Digest, NODE_ID_HEADER};
+use crate::protocol::api::responses::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the

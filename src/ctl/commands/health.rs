@@ -11,7 +11,7 @@ use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::responses::Ready;
+use crate::protocol::api::responses::Ready;
 use crate::telemetry::Chain;
 
 /// Every failure means "not ready", because Docker gives other exit codes than 1 other meanings.

@@ -14,12 +14,12 @@ use crate::ctl::connection::client::{Client, HttpRequest, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::{output_file, spool};
 use crate::ctl::{output, progress};
-use crate::format::limits::{self, MAX_VALUE_BYTES};
-use crate::format::wire::api::corruption::CORRUPT;
-use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
-use crate::format::wire::api::responses::{BatchDone, KeyValue, Removed, Written};
 use crate::input::path::visible_path;
 use crate::input::{quantity, standard_stream};
+use crate::model::limits::{self, MAX_VALUE_BYTES};
+use crate::protocol::api::corruption::CORRUPT;
+use crate::protocol::api::requests::{Batch, Expectation, Pair, Set};
+use crate::protocol::api::responses::{BatchDone, KeyValue, Removed, Written};
 use crate::telemetry::{self, Chain};
 
 /// The number of keys in one batch of an import. The API's limit is a little higher.

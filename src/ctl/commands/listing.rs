@@ -17,9 +17,9 @@ use indicatif::ProgressBar;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::responses::{KeyCount, KeyPage, KeyValue, Page};
-use crate::format::wire::api::watch::{self, Changes};
-use crate::statefile::pair_spool::PairSpool;
+use crate::protocol::api::responses::{KeyCount, KeyPage, KeyValue, Page};
+use crate::protocol::api::watch::{self, Changes};
+use crate::sqlite::pair_spool::PairSpool;
 
 /// The API's limit for a page.
 const PAGE_KEYS: usize = 1000;

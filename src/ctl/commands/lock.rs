@@ -19,9 +19,9 @@ use super::keys::parse_ttl;
 use crate::ctl::connection::client::{Client, HttpRequest, failed_write, key_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::responses::KeyValue;
 use crate::input::quantity;
 use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
+use crate::protocol::api::responses::KeyValue;
 
 /// The part of the TTL without a renewal after which the command gets SIGKILL. It gets SIGTERM at
 /// [`LOST_AT`].

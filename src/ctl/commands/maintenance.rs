@@ -14,9 +14,9 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::corruption::Scrubbed;
-use crate::format::wire::api::responses::{Compacted, Status};
 use crate::os::threads;
+use crate::protocol::api::corruption::Scrubbed;
+use crate::protocol::api::responses::{Compacted, Status};
 
 /// How often a node is asked how far its compaction or its scrub is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

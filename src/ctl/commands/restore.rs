@@ -27,9 +27,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
 use crate::ctl::progress::Steps;
-use crate::format::advice::MEMBER_FILE;
-use crate::format::raft_metadata::LogId;
-use crate::format::{Kind, rfc3339};
+use crate::datafile::reader::Source;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -37,15 +35,20 @@ use crate::input::address::is_address;
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::standalone::SourceOverrides;
+use crate::migration::detect::summary::DataSummary;
 use crate::migration::history::{Record, RunInfo};
 use crate::migration::live;
-use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::Control;
-use crate::migration::summary::DataSummary;
+use crate::model::raft_metadata::LogId;
+use crate::model::rfc3339;
 use crate::os::own_unit;
-use crate::raft::{self, NewCluster, Predecessors, RecoveryRecord};
-use crate::statefile::reader::Source;
+use crate::protocol::advice::MEMBER_FILE;
+use crate::raft::{self, Predecessors};
+use crate::recovery::new_cluster;
+use crate::recovery::new_cluster::{NewCluster, RecoveryRecord};
+use crate::rows::kind::Kind;
 
 /// The default of `cluster.peer_listen`.
 pub(crate) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
@@ -159,7 +162,8 @@ pub(crate) fn restore_into(
     let missing = format!("all that was written after {last}, the last one in the backup");
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
-        let bootstrapped = raft::found_cluster(&log, applied, node_id, peer, &recovery, replaced)?;
+        let bootstrapped =
+            new_cluster::found_cluster(&log, applied, node_id, peer, &recovery, replaced)?;
         recovery.append_to_history(dir)?;
         let (_, record, _) = converted.publish_to(&target, IfExists::Fail, &control)?;
         Ok::<_, CtlError>((bootstrapped, record))
@@ -366,7 +370,7 @@ fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
     }
     let log = dir.raft_log();
     if durable::exists(&log) {
-        if !raft::owner(&log)?.only_founded {
+        if !new_cluster::owner(&log)?.only_founded {
             return Err(not_empty(log));
         }
         return Ok(true);
@@ -392,7 +396,7 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     durable::require_dir(&options.data_dir).map_err(CtlError::file("find", &options.data_dir))?;
     durable::metadata(&log).map_err(CtlError::file("find the Raft log", &log))?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
-    let owner = raft::owner(&log)?;
+    let owner = new_cluster::owner(&log)?;
     let Some((node_id, cluster_id)) = owner.node else {
         let log = log.display();
         return Err(CtlError::Data(format!(
@@ -441,7 +445,8 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     recovery.append_to_history(&dir)?;
     let others = Predecessors::default();
-    let bootstrapped = raft::found_cluster(&log, applied, node_id, &peer, &recovery, others)?;
+    let bootstrapped =
+        new_cluster::found_cluster(&log, applied, node_id, &peer, &recovery, others)?;
     drop(locked);
     if json {
         let (id, at) = (&bootstrapped.cluster_id, bootstrapped.at.index);

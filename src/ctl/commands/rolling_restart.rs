@@ -24,8 +24,8 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::requests::Lead;
-use crate::format::wire::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
+use crate::protocol::api::requests::Lead;
+use crate::protocol::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
 
 /// The interval between polls of a node.
 const PAUSE: Duration = Duration::from_secs(1);

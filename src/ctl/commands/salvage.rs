@@ -11,13 +11,13 @@ use super::verify_backup::{self, resolve_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::responses::KeyValue;
+use crate::datafile::reader::StopScan;
+use crate::datafile::reader::salvage::{self, Salvaged};
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
-use crate::migration::planner::messages::corruption;
-use crate::raft::Salvage;
-use crate::statefile::reader::StopScan;
-use crate::statefile::reader::salvage::{self, Salvaged};
+use crate::migration::detect::messages::corruption;
+use crate::protocol::api::responses::KeyValue;
+use crate::recovery::salvage::Salvage;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct SalvageOptions {
 
 /// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
 pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     let source = resolve_path(&options.source)?;
     let opened = verify_backup::open(&source);
     let mut path = options.file.as_path();

@@ -14,10 +14,10 @@ use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::advice::{MEMBER_FILE, NEEDS_NEW_ID, NodeState, next_step};
-use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::responses::{LiveMigration, Member, Members, without_node_id};
 use crate::fs::shell_quote;
+use crate::model::limits::LARGE_WAL_BYTES;
+use crate::protocol::advice::{MEMBER_FILE, NEEDS_NEW_ID, NodeState, next_step};
+use crate::protocol::api::responses::{LiveMigration, Member, Members, without_node_id};
 
 const NO_LEADER: &str = "no node leads: nothing can be written";
 

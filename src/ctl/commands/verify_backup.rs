@@ -12,19 +12,21 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
-use crate::format::raft_metadata::LogId;
-use crate::format::sqlite::backup::{self, Contents};
-use crate::format::wire::api::responses::Position;
-use crate::format::{Kind, rfc3339};
+use crate::datafile::reader::{FileRole, LockedSource, Source};
 use crate::fs::names::{self, DataDir};
-use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
-use crate::migration::planner::messages::{corruption, report};
-use crate::migration::planner::standalone::SourceOverrides;
+use crate::migration::detect::messages::{corruption, report};
+use crate::migration::detect::standalone::SourceOverrides;
+use crate::model::raft_metadata::LogId;
+use crate::model::rfc3339;
 use crate::os::exit::Exit;
-use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
-use crate::storage;
+use crate::protocol::api::responses::Position;
+use crate::rows::kind::Kind;
+use crate::rows::read_error::SourceError;
+use crate::sqlite::backup::{self, Contents};
+use crate::sqlite::vfs::arriving_pages::ArrivingPages;
+use crate::store;
 use crate::telemetry::Chain;
 
 /// A state machine that was read from end to end.
@@ -99,7 +101,7 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
     else {
         return Ok(path.to_owned());
     };
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     let mut backups = Vec::new();
     for name in durable::list(&dir).map_err(CtlError::file("read", &dir))? {
         let file = dir.join(&name);
@@ -194,7 +196,7 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 /// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
 /// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
 pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     let path = &resolve_path(path)?;
     let dir = DataDir::new(durable::parent(path));
     let mut node_files = dir.data_files().to_vec();
@@ -219,7 +221,7 @@ pub(super) fn examine_received(
     if !pages.are_intact() {
         return examine(path);
     }
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     let mut source = open(path)?;
     source.set_sort_dir(durable::parent(path));
     source.sort();
@@ -260,7 +262,7 @@ pub(crate) fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
 fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError> {
     let metadata = source.metadata()?;
     let bar = progress::keys();
-    let digest = |source: &Source| storage::digest_file(source, &metadata, &|| bar.inc(1));
+    let digest = |source: &Source| store::digest_file(source, &metadata, &|| bar.inc(1));
     let (digests, has_checksum) = digest(&source).or_else(|error| {
         source.fall_back_to_backend(error)?;
         bar.reset();

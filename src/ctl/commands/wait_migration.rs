@@ -11,7 +11,7 @@ use super::maintenance::on_every_endpoint;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::responses::LiveMigration;
+use crate::protocol::api::responses::LiveMigration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -9,7 +9,7 @@ use super::keys::on_one_line;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::watch::ChangedKey;
+use crate::protocol::api::watch::ChangedKey;
 
 pub(crate) use aspen_client::internal::POLL_SECONDS;
 

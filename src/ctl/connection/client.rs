@@ -20,9 +20,9 @@ use crate::config::sections::Sections;
 use crate::config::values::Secret;
 use crate::ctl::error::{CtlError, EndpointFailure};
 use crate::ctl::{ConnectionOptions, output};
-use crate::format::wire::api::responses::Status;
 use crate::http::limits::NODE_TIMEOUT;
 use crate::os::threads;
+use crate::protocol::api::responses::Status;
 
 pub(crate) use aspen_client::internal::connection::STATUS;
 pub(crate) use aspen_client::internal::request::{HttpRequest, encoded};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::responses::{Member, Status};
+use crate::protocol::api::responses::{Member, Status};
 
 /// What the nodes say of themselves, by the addresses or URLs of their APIs.
 pub(crate) type Responses = BTreeMap<String, Result<Status, CtlError>>;

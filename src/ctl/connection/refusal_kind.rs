@@ -3,8 +3,8 @@
 //! Released error codes cannot be split, so some cases differ only in their messages. The rest of
 //! `aspenctl` decides by [`RefusalKind`].
 
-use crate::format::wire::api::corruption::CORRUPT;
-use crate::format::wire::api::responses::NEWCOMER_UNREACHABLE;
+use crate::protocol::api::corruption::CORRUPT;
+use crate::protocol::api::responses::NEWCOMER_UNREACHABLE;
 
 /// The cases of an error response that its code alone does not identify in every release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

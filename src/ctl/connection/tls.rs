@@ -29,9 +29,9 @@ use x509_cert::der::Decode as _;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::rfc3339;
 use crate::input::encoding;
 use crate::input::standard_stream::or_standard_input;
+use crate::model::rfc3339;
 use crate::net::certificate;
 
 /// Which certificates `aspenctl` accepts.

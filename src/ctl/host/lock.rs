@@ -28,7 +28,7 @@ pub(super) fn require_root_and_systemd() -> Result<(), Refusal> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Refusal::NotRoot);
     }
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     Ok(())
 }
 

@@ -13,9 +13,9 @@ use super::upgrade_record::UpgradeRecord;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
-use crate::format::Kind;
-use crate::format::raft_metadata::{Membership, NodeAddress};
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
+use crate::model::raft_metadata::{Membership, NodeAddress};
+use crate::rows::kind::Kind;
 
 pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";

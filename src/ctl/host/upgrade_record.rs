@@ -20,9 +20,9 @@ use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
 use super::systemd::unit_file::Directive;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
-use crate::format::wire::api::requests::Role;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::{parent, with_suffix};
+use crate::protocol::api::requests::Role;
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
 /// See [`UpgradeRecord::service_suffix`].

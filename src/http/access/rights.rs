@@ -4,7 +4,7 @@
 //! those that [`OpenAccess`] gives to its [`Origin`]. The tests have the result for every route.
 
 use crate::config::sections::{ClientSection, HttpSection};
-use crate::format::entry::Plain;
+use crate::model::entry::Plain;
 
 pub(super) enum TokenRole {
     Admin,

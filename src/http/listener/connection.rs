@@ -54,7 +54,6 @@ use tower_service::Service as _;
 
 use self::activity::{Activity, Stage};
 use self::turns::Turns;
-use crate::format::wire::api::watch;
 use crate::http::messages::build_response::HoldsMemory;
 use crate::http::messages::error::Code;
 use crate::http::messages::event_stream;
@@ -63,6 +62,7 @@ use crate::http::middleware::request_guard::RequestGuard;
 use crate::http::routes::legacy::error::refusal_for;
 use crate::net::lingering_close::{Drain, LINGER_TIME};
 use crate::os::client_socket::ClientSocket;
+use crate::protocol::api::watch;
 use crate::telemetry::Chain;
 
 /// Maximum bytes of a request's line and headers together, as in most servers.

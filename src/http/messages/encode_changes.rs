@@ -1,4 +1,4 @@
-//! Encodes [`Changes`](crate::format::wire::api::watch::Changes) piece by piece, straight from the
+//! Encodes [`Changes`](crate::protocol::api::watch::Changes) piece by piece, straight from the
 //! history. So a watcher that does not read holds one piece, however large the values are.
 
 use std::io::{self, Write as _};

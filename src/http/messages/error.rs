@@ -12,11 +12,11 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::build_response;
-use crate::format::wire::api::corruption::CORRUPT;
-use crate::format::wire::api::responses::{Failure, Reason};
 use crate::os::exit::Exit;
+use crate::protocol::api::corruption::CORRUPT;
+use crate::protocol::api::responses::{Failure, Reason};
 use crate::raft::{CommandError, RequestError, WatchError};
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
@@ -305,7 +305,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::storage::StorageError;
+    use crate::store::StorageError;
 
     async fn rendered(error: ApiError) -> (u16, Option<String>, String) {
         let response = error.into_response();

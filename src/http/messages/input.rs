@@ -18,13 +18,13 @@ use super::build_response;
 use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
 use crate::config::values::MIN_NODE_ID;
-use crate::format::entry::{Plain, Transaction};
-use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
-use crate::format::wire::api::requests::{self, NewMember, Object};
 use crate::input::address::is_address;
 use crate::input::invisible::Invisible;
+use crate::model::entry::{Plain, Transaction};
+use crate::model::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
+use crate::protocol::api::requests::{self, NewMember, Object};
 use crate::raft::{Consistency, KeyFilter};
-use crate::storage::Range;
+use crate::store::Range;
 
 /// The part of a path before the key.
 const PREFIX: &str = "/api/kv/";

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::build_response::Share;
 use super::error::{ApiError, Code};
-use crate::format::limits::MAX_VALUE_BYTES;
+use crate::model::limits::MAX_VALUE_BYTES;
 
 /// Maximum bytes of a request's body: twice the largest value, to leave room for JSON escapes.
 pub const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;

@@ -10,12 +10,12 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::MethodRouter;
 
-use crate::format::wire::api::watch;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::Shedding;
 use crate::http::request_metrics::{Series, method_index};
 use crate::http::routes::legacy::error::refusal_for;
+use crate::protocol::api::watch;
 
 /// Admission control for one route.
 struct Admission {

@@ -5,10 +5,10 @@
 
 use axum::http::Method;
 
-use crate::format::wire::api::watch;
 use crate::http::access::rights::Permission;
 use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::paths as legacy_paths;
+use crate::protocol::api::watch;
 
 /// `None` if the path is open to all.
 pub(crate) fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {

@@ -17,8 +17,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 use self::histogram::HistogramMetric;
 use self::recent_failures::RequestWindow;
-use crate::format::wire::api::responses::RecentRequests;
 use crate::http::routes::legacy::paths as legacy_paths;
+use crate::protocol::api::responses::RecentRequests;
 use crate::telemetry::counters::DurationHistogram;
 
 /// The methods that have a label value of their own; any other method is `other`.

@@ -25,11 +25,11 @@ use utoipa::ToSchema;
 
 use super::kv::ASPEN_INDEX;
 use super::openapi::{PublicErrors, PublicQueryErrors};
-use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::responses::{Check, Checks, LiveMigration, Ready};
 use crate::http::messages::error::{ApiError, RETRY_AFTER};
 use crate::http::messages::{build_response, input};
 use crate::http::{AppState, KeptFile, NodePhase, Progress, Step};
+use crate::model::limits::LARGE_WAL_BYTES;
+use crate::protocol::api::responses::{Check, Checks, LiveMigration, Ready};
 use crate::raft::{Node, RaftStatus, RequestError};
 
 /// If SQLite's write-ahead log is larger, the node is unhealthy: opening and reading the database
@@ -385,7 +385,7 @@ mod tests {
 
     use super::*;
     use crate::http::tests::status;
-    use crate::storage::StorageError;
+    use crate::store::StorageError;
 
     fn json(health: &Health) -> serde_json::Value {
         serde_json::from_slice(&build_response::encode(health)).unwrap()

@@ -7,15 +7,15 @@ use tokio::time::timeout;
 
 use super::kv::{ASPEN_INDEX, budgeted_response};
 use super::openapi::{ConsistencyParams, ListErrors};
-use crate::format::wire::api::responses::{KeyCount, KeyPage};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::NODE_TIMEOUT;
 use crate::http::messages::{build_response, input};
+use crate::protocol::api::responses::{KeyCount, KeyPage};
 use crate::raft::RequestError;
-use crate::storage::QueryResult;
+use crate::store::QueryResult;
 
 /// A page of keys, without their values.
 #[utoipa::path(get, path = "/api/keys", tag = "keys",

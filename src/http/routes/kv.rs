@@ -12,16 +12,16 @@ use tokio::time::timeout;
 use super::openapi::{
     ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
 };
-use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
-use crate::format::wire::api::requests;
-use crate::format::wire::api::responses::{self, KeyValue, Reason, Removed};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input, requester};
+use crate::model::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
 use crate::os::blocking_pool::compute;
+use crate::protocol::api::requests;
+use crate::protocol::api::responses::{self, KeyValue, Reason, Removed};
 use crate::raft::{self, AppliedWrite, Consistency, KeyAt, Node, RequestError};
 
 /// The client's name for a write, so that a retry is not applied twice

@@ -10,17 +10,17 @@ use super::kv::{
     mark_if_replayed, offload, submit, with_run,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
-use crate::format::entry::{Outcome, Plain};
-use crate::format::wire::api::requests;
-use crate::format::wire::api::responses::{BatchDone, KeyValue, Page};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input};
+use crate::model::entry::{Outcome, Plain};
+use crate::protocol::api::requests;
+use crate::protocol::api::responses::{BatchDone, KeyValue, Page};
 use crate::raft::RequestError;
-use crate::storage::QueryResult;
+use crate::store::QueryResult;
 
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",

@@ -90,13 +90,13 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::format::wire::api::corruption::{Repaired, Scrubbed};
-    use crate::format::wire::api::responses::LiveMigration;
     use crate::http::access::refusals;
     use crate::http::request_metrics::method_index;
     use crate::http::tests::status;
     use crate::migration::history::Seconds;
     use crate::migration::live_state::LiveHandle;
+    use crate::protocol::api::corruption::{Repaired, Scrubbed};
+    use crate::protocol::api::responses::LiveMigration;
     use crate::telemetry::counters::{CERTIFICATE_EXPIRY, LAST_BACKUP};
 
     /// A scrape in which every value is known, so that no metric is left out.

@@ -15,14 +15,14 @@ use utoipa::openapi::server::{Server, ServerBuilder, ServerVariableBuilder};
 use utoipa::openapi::{self, ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
-use crate::format::idempotency;
-use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::format::wire::api::responses::Failure;
 use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::limits::MAX_LAG_MS;
 use crate::http::middleware::version_prefix;
+use crate::model::idempotency;
+use crate::model::limits::MAX_IDEMPOTENCY_KEY_BYTES;
+use crate::protocol::api::responses::Failure;
 
 #[derive(OpenApi)]
 #[openapi(

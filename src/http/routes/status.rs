@@ -8,15 +8,16 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::openapi::StatusErrors;
-use crate::format::rfc3339;
-use crate::format::wire::api::responses;
 use crate::http::AppState;
 use crate::http::app_state::VERSION;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
 use crate::migration::history::Record;
+use crate::model::rfc3339;
 use crate::os::own_unit;
-use crate::raft::{Consistency, RaftStatus, RecoveryRecord};
+use crate::protocol::api::responses;
+use crate::raft::{Consistency, RaftStatus};
+use crate::recovery::new_cluster::RecoveryRecord;
 use crate::telemetry::recent_events::{RecentEvent, recent};
 
 /// Enough for millions of keys. The rest of the status must arrive even if the disk hangs.

@@ -22,9 +22,9 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::openapi::PublicErrors;
-use crate::format::wire::api::responses::Failure;
 use crate::http::AppState;
 use crate::http::messages::{build_response, input};
+use crate::protocol::api::responses::Failure;
 
 const PAGE: &str = include_str!("status_page/page.html");
 const STYLE: &str = include_str!("status_page/page.css");

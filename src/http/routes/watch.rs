@@ -16,13 +16,13 @@ use tokio::time::{Instant, sleep};
 use super::kv::with_run;
 use super::openapi::WatchErrors;
 use super::watcher_slots;
-use crate::format::wire::api::watch::Changes;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, event_stream, input};
+use crate::protocol::api::watch::Changes;
 use crate::raft::{ChangeBatch, KeyChange, KeyFilter, RequestError, Watch};
 use crate::telemetry::counters::CountGuard;
 

@@ -8,23 +8,29 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use super::original_file::Original;
 use super::preflight::{self, FreeSpace};
 use super::publish::{NewBackup, Unpublished, file_for_copy};
-use super::{Conversion, Converted, fail_on_problems, open_source};
-use crate::format::Kind;
-use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
+use super::{Conversion, Converted, backup, fail_on_problems, open_source};
+use crate::datafile::reader::{FileRole, Source};
+use crate::datafile::writer::for_legacy;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
+use crate::migration::MigrationError;
+use crate::migration::detect::standalone::SourceOverrides;
 use crate::migration::history::{self, Record, Seconds};
-use crate::migration::original_file::Original;
-use crate::migration::planner::standalone::SourceOverrides;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::migration::{MigrationError, backup};
 use crate::os::threads::{self, SetOnDrop};
-use crate::statefile::copy_rows::{self, ReadSummary};
-use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
-use crate::statefile::writer::sqlite::{Purpose, Unverified};
-use crate::statefile::writer::{self, Expected, TargetError};
+use crate::redb::build::v3;
+use crate::rows::expected::Expected;
+use crate::rows::kind::Kind;
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
+use crate::rows::stream::{self, ReadSummary};
+use crate::rows::write_error::TargetError;
+use crate::sqlite::build;
+use crate::sqlite::build::{Purpose, Unverified};
+use crate::sqlite::{self, Access, MAX_ROW_BYTES};
 
 /// A conversion whose source is open and locked, and has passed the preflight.
 pub(crate) struct Converter<'a> {
@@ -280,16 +286,15 @@ pub(super) fn write_copy(
         let file = &temporary.file;
         let stop = &control.stop;
         let copy_control = control.copy_control();
-        let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
+        let copied = stream::stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
                 kind if request.for_legacy => {
-                    writer::for_legacy::build(kind, path, file, feed, metadata, stop)
+                    for_legacy::build(kind, path, file, feed, metadata, stop)
                 }
                 Kind::Sqlite => {
-                    writer::sqlite::build(path, Purpose::StateMachine, feed, metadata, stop)
-                        .map(Some)
+                    build::build(path, Purpose::StateMachine, feed, metadata, stop).map(Some)
                 }
-                _ => writer::redb::build(path, file, feed, metadata, stop).map(|()| None),
+                _ => v3::build(path, file, feed, metadata, stop).map(|()| None),
             }
         });
         match copied {
@@ -315,11 +320,9 @@ fn compare(
         metadata: &copy.metadata,
     };
     match sqlite {
-        sqlite if request.for_legacy => {
-            writer::for_legacy::verify(sqlite, path, file, expected, &control)
-        }
+        sqlite if request.for_legacy => for_legacy::verify(sqlite, path, file, expected, &control),
         Some(sqlite) => sqlite.verify(expected, &control),
-        None => writer::redb::verify(path, file, expected, &control),
+        None => v3::verify(path, file, expected, &control),
     }
 }
 

@@ -20,21 +20,25 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
+use self::backup::Backup;
 pub(super) use self::converter::Converter;
+use self::original_file::Original;
 use self::preflight::{PlannedWrites, Problem, Problems};
 pub use self::publish::IfExists;
 pub(super) use self::publish::{NewBackup, Unpublished, file_for_copy, rename_into_place};
 use super::MigrationError;
-use super::backup::Backup;
+use super::detect::standalone::SourceOverrides;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
-use super::original_file::Original;
-use super::planner::standalone::SourceOverrides;
 use super::progress::{Control, MigrationEvent};
 use crate::config::values::BackupKind;
-use crate::format::{Kind, rfc3339};
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable::DurableError;
-use crate::statefile::copy_rows::ReadSummary;
-use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceError};
+use crate::model::rfc3339;
+use crate::redb::check::CommitChoice;
+use crate::rows::kind::Kind;
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
+use crate::rows::stream::ReadSummary;
 
 /// What to copy where.
 #[derive(Clone, Copy)]
@@ -231,5 +235,7 @@ pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationEr
     Err(MigrationError::Preflight(Problems(problems)))
 }
 
+pub mod backup;
+pub mod original_file;
 #[cfg(test)]
 mod tests;

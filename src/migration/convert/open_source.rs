@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::migration::backup;
+use super::backup;
+use crate::datafile::reader::{FileRole, Identity, LockedSource, Source};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
-use crate::statefile::read_only_overlay::Overlay;
-use crate::statefile::reader::{
-    CommitChoice, FileRole, Identity, LockedSource, Source, SourceError,
-};
+use crate::redb::check::CommitChoice;
+use crate::redb::overlay::Overlay;
+use crate::rows::read_error::SourceError;
 
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,14 +12,17 @@ use nix::errno::Errno;
 use nix::unistd::AccessFlags;
 
 use self::copy_size::CopySize;
+use super::backup;
 use crate::config::values::BackupKind;
-use crate::format::{Kind, idempotency};
+use crate::datafile::reader::{FileRole, Source, identify};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names, reserve};
+use crate::migration::MigrationError;
 pub use crate::migration::error::preflight_problem::{Problem, Problems};
-use crate::migration::{MigrationError, backup};
+use crate::model::idempotency;
 use crate::os::threads;
-use crate::statefile::reader::{FileRole, Source, SourceError, Unsortable, identify};
+use crate::rows::kind::Kind;
+use crate::rows::read_error::{SourceError, Unsortable};
 
 /// Bytes that must stay free after the migration, so that the node can write its Raft log.
 pub const RESERVE_BYTES: u64 = 16 << 20;

@@ -4,16 +4,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::backup::Backup;
+use super::original_file::Original;
 use super::preflight::{self, Problem};
-use crate::format::Kind;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
-use crate::migration::backup::Backup;
-use crate::migration::original_file::Original;
 use crate::migration::progress::{Control, MigrationEvent};
 use crate::os::seccomp;
-use crate::statefile::reader::{Source, SourceError};
+use crate::rows::kind::Kind;
+use crate::rows::read_error::SourceError;
 
 /// Makes the empty file for a copy of `source`.
 ///

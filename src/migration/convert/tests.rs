@@ -4,11 +4,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
+use crate::datafile::reader::tests::{scan, some_leaves, sorted};
 use crate::fs::durable;
 use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::progress::{Observer, Phase};
-use crate::statefile::reader::Unsortable;
-use crate::statefile::reader::tests::{scan, some_leaves, sorted};
+use crate::rows::read_error::Unsortable;
 
 /// Notes whether a source was left to redb.
 #[derive(Default)]

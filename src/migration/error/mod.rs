@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 
 use self::preflight_problem::{Problem, Problems};
 use self::step::{BackupError, ForLegacyError, RaftLogError};
-use super::planner::decide::inspect::InspectError;
-use super::planner::decide::table::StartRefusal;
-use crate::format::sqlite::{self, OpenError};
+use super::detect::decide::inspect::InspectError;
+use super::detect::decide::table::StartRefusal;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::temporary_file::TemporaryError;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
-use crate::statefile::reader::SourceError;
-use crate::statefile::writer::TargetError;
+use crate::rows::read_error::SourceError;
+use crate::rows::write_error::TargetError;
+use crate::sqlite::{self, OpenError};
 
 /// A refusal to start, with its explanation.
 #[derive(Debug, thiserror::Error)]

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use crate::config::values::BackupKind;
-use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::attributes_and_quota::Obstacle;
 use crate::fs::{ROOM_FOR_WRITES_BYTES, shell_quote};
 use crate::os::exit::Exit;
+use crate::sqlite::MAX_ROW_BYTES;
 
 /// Problems that must be solved before a migration can succeed.
 #[derive(Debug)]

@@ -4,9 +4,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::DurableError;
 use crate::fs::names;
+use crate::model::raft_metadata::RecordError;
 use crate::os::exit::Exit;
 
 /// Why the backup failed.

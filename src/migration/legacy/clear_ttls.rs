@@ -4,9 +4,9 @@
 
 use std::path::Path;
 
-use crate::format::sqlite::expiry::ExpiryTable;
-use crate::format::sqlite::{self, Access, OpenError};
 use crate::migration::MigrationError;
+use crate::sqlite::expiry::ExpiryTable;
+use crate::sqlite::{self, Access, OpenError};
 
 /// Removes the ttls of `keys` from `database`, in one durable transaction.
 pub(in crate::migration) fn clear(database: &Path, keys: &[String]) -> Result<(), MigrationError> {

@@ -4,13 +4,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::format::Kind;
-use crate::format::sqlite::{self, Access, OpenError};
+use crate::datafile::reader::{Source, identify};
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::hard_links::break_database_hard_links;
 use crate::migration::progress::{Control, MigrationEvent};
-use crate::statefile::reader::{Source, SourceError, identify};
+use crate::rows::kind::Kind;
+use crate::rows::read_error::SourceError;
+use crate::sqlite::{self, Access, OpenError};
 
 /// Gives the file `from` the free name `to`, durably.
 pub(in crate::migration) fn rename(

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::format::Kind;
+use crate::rows::kind::Kind;
 
 /// The most pairs that the SQLite backend applies in one `SetMulti`.
 const MAX_PAIRS: usize = 100;

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::format::digest::Digester;
-use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
-use crate::format::raft_metadata::{self, LogId};
+use crate::datafile::reader::{Source, StopScan};
 use crate::migration::MigrationError;
+use crate::migration::detect::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::error::step::RaftLogError;
-use crate::migration::planner::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::statefile::reader::{EntryScan, Source, StopScan};
-use crate::statefile::writer::raft_log::{self, LogContents};
+use crate::model::digest::Digester;
+use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
+use crate::model::raft_metadata::{self, LogId};
+use crate::redb::build::raft_log::{self, LogContents};
+use crate::redb::read::EntryScan;
 
 /// Entries between two checks of the stop flag, and two progress reports.
 const ENTRIES_PER_REPORT: u64 = 1_000;

@@ -17,18 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::limits::{DataShape, LegacyLimit, limits};
-use crate::format::Kind;
-use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK};
-use crate::format::raft_metadata::{self, LogId, RecordError};
+use crate::datafile::reader::{FileRole, Source, StopScan};
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
-use crate::migration::convert::Converted;
-use crate::migration::convert::{IfExists, file_for_copy, rename_into_place};
+use crate::migration::convert::{Converted, IfExists, file_for_copy, rename_into_place};
 use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
-use crate::statefile::reader::{EntryScan, FileRole, Source, StopScan};
-use crate::statefile::writer::{legacy_snapshot, redb_v2};
+use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK};
+use crate::model::raft_metadata::{self, LogId, RecordError};
+use crate::redb::build::{legacy_snapshot, v2};
+use crate::redb::read::EntryScan;
+use crate::rows::kind::Kind;
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
@@ -241,7 +241,7 @@ fn write_log(
     source: &Source,
 ) -> Result<(), MigrationError> {
     let temporary = file_for_copy(source, path)?;
-    redb_v2::build_log(&temporary.path, &temporary.file, records)?;
+    v2::build_log(&temporary.path, &temporary.file, records)?;
     temporary.lock_and_check_name()?;
     durable::fsync(&temporary.file, &temporary.path)?;
     rename_into_place(&temporary, path, None)?;

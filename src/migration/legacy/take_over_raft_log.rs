@@ -37,19 +37,21 @@ use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
 use crate::config::values::BackupKind;
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
+use crate::migration::MigrationError;
+use crate::migration::convert::original_file::Original;
 use crate::migration::convert::{
-    IfExists, NewBackup, Unpublished, fail_on_problems, file_for_copy, open_source, preflight,
+    IfExists, NewBackup, Unpublished, backup, fail_on_problems, file_for_copy, open_source,
+    preflight,
 };
-use crate::migration::original_file::Original;
-use crate::migration::planner::plan::LogToTakeOver;
-use crate::migration::planner::raft_log::stored_log::StoredLog;
+use crate::migration::detect::plan::LogToTakeOver;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
-use crate::migration::{MigrationError, backup};
-use crate::statefile::reader::{FileRole, Metadata, Source};
-use crate::statefile::writer::TargetError;
-use crate::statefile::writer::raft_log::{self, LogWriter};
+use crate::redb::build::raft_log::{self, LogWriter};
+use crate::rows::metadata::Metadata;
+use crate::rows::write_error::TargetError;
 
 /// Fixed part of a log's size: an empty log takes 1.6 MB in redb.
 const FIXED_BYTES: u64 = 2 << 20;
@@ -305,7 +307,7 @@ impl LegacyLog {
         let copy_entry = |index: u64, entry: &[u8]| -> Result<(), MigrationError> {
             copied += 1;
             #[cfg(debug_assertions)]
-            crate::statefile::copy_rows::test_delay(copied, total, &control.copy_control());
+            crate::rows::stream::test_delay(copied, total, &control.copy_control());
             Ok(writer.push(index, entry)?)
         };
         self.tail

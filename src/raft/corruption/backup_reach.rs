@@ -5,10 +5,10 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use crate::format::log_records::{LAST_BACKUP_INDEX, stored_index};
 use crate::fs::names::DataDir;
-use crate::migration::backup::local::{self, LocalBackup};
-use crate::storage::log::{Log, LogError};
+use crate::migration::convert::backup::local::{self, LocalBackup};
+use crate::model::log_records::{LAST_BACKUP_INDEX, stored_index};
+use crate::raft_log::{Log, LogError};
 
 /// Key of the name of a backup in the data directory that a scrub has found corrupt, in the log's
 /// metadata table.

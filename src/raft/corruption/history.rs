@@ -1,8 +1,8 @@
 //! The trace that corruption leaves, however soon it ends. It is kept in the Raft log.
 
 use super::seconds_since_1970;
-use crate::format::wire::api::corruption::{DamageHistory, Repaired};
-use crate::storage::log::{Log, LogError};
+use crate::protocol::api::corruption::{DamageHistory, Repaired};
+use crate::raft_log::{Log, LogError};
 
 /// Key of the [`DamageHistory`] in the log's metadata table: JSON.
 const HISTORY: &str = "damage_history";

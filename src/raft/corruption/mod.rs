@@ -1,6 +1,6 @@
 //! Corruption of the state machine, from detection to repair.
 //!
-//! - `state` knows whether the node is corrupt. [`Fault`](crate::storage::Fault) decides which errors
+//! - `state` knows whether the node is corrupt. [`Fault`](crate::store::Fault) decides which errors
 //!   of a backend make it so, and `scrubber` looks for corruption that no request has met.
 //! - `serving_rules` decides what a corrupt node may answer.
 //! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
@@ -10,10 +10,11 @@
 pub(super) mod actions;
 pub(super) mod backup_reach;
 mod history;
+pub(crate) mod periodic_comparison;
 mod repair_source;
 pub(super) mod scrubber;
 mod serving_rules;
-pub(super) mod state;
+pub(crate) mod state;
 
 /// The wall clock, for what is kept across a restart.
 fn seconds_since_1970() -> u64 {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backup_reach::BackupReach;
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::os::exit::Exit;
 use crate::os::throttle;
-use crate::statefile::reader::{FileRole, Source};
-use crate::storage::log::{Log, LogError};
-use crate::storage::{StateMachine, StorageError};
+use crate::raft_log::{Log, LogError};
+use crate::store::{StateMachine, StorageError};
 use crate::telemetry::Chain;
 
 /// Corruption outside the state machine.

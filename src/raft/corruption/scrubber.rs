@@ -12,10 +12,10 @@ use super::backup_reach::BackupReach;
 use super::repair_source::{self, Finding};
 use super::seconds_since_1970;
 use super::state::CorruptionState;
-use crate::format::wire::api::corruption::Scrubbed;
 use crate::os::throttle::Throttle;
-use crate::storage::log::{Log, LogError};
-use crate::storage::{Scrub, StateDigests, StateMachine, StorageError};
+use crate::protocol::api::corruption::Scrubbed;
+use crate::raft_log::{Log, LogError};
+use crate::store::{Scrub, StateDigests, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
 
 /// Key of the last [`Scrubbed`] in the log's metadata table: JSON.

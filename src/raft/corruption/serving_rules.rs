@@ -8,9 +8,9 @@
 //! | and an entry could not be applied | yes | unless it may lack a confirmed write | no |
 
 use super::state::CorruptionState;
-use crate::format::entry::Request;
-use crate::format::wire::api::corruption::{Damage, Repair};
-use crate::format::wire::write_result::WriteResult;
+use crate::model::entry::Request;
+use crate::protocol::api::corruption::{Damage, Repair};
+use crate::protocol::write_result::WriteResult;
 use crate::raft::requests::Consistency;
 
 impl CorruptionState {

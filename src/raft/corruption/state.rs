@@ -18,14 +18,14 @@ use tokio::sync::watch;
 
 use super::backup_reach::BackupReach;
 use super::history;
-use crate::format::log_records::{CORRUPTION, stored_index};
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::api::corruption::{Damage, DamageHistory, Repair};
 use crate::fs::names::DataDir;
 use crate::fs::shell_quote;
-use crate::statefile::reader::SourceError;
-use crate::storage::StorageError;
-use crate::storage::log::{Log, LogError};
+use crate::model::log_records::{CORRUPTION, stored_index};
+use crate::model::raft_metadata::LogId;
+use crate::protocol::api::corruption::{Damage, DamageHistory, Repair};
+use crate::raft_log::{Log, LogError};
+use crate::rows::read_error::SourceError;
+use crate::store::StorageError;
 use crate::telemetry::events;
 use crate::telemetry::storage_failure::{self, Operation};
 

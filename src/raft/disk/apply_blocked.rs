@@ -17,10 +17,10 @@ use tokio::time::{Instant, timeout_at};
 use super::health::{HealthChannel, LOCK_TIME, Lock};
 use super::waits::Waits;
 use super::work_counter::WorkCounter;
+use crate::fs::enospc_retry::EnospcRetry;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
-use crate::storage::enospc_retry::EnospcRetry;
-use crate::storage::{Fault, StorageError};
+use crate::store::{Fault, StorageError};
 
 /// After a fault that may pass, work is tried again after each of these pauses. Then it counts as
 /// corruption.

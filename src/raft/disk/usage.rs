@@ -11,9 +11,9 @@ use tokio::time::timeout;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::blocking_pool::SIZES;
-use crate::storage::disk_reserve::{Free, Space};
-use crate::storage::log::Log;
-use crate::storage::{Sizes, StateMachine};
+use crate::raft_log::Log;
+use crate::store::disk_reserve::{Free, Space};
+use crate::store::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.

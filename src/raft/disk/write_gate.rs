@@ -10,16 +10,16 @@ use tokio::time::{Instant, sleep};
 use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
 use super::unapplied_writes::UnappliedWrites;
-use crate::format::wire::report::Room;
-use crate::format::wire::write_result::WriteResult;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
+use crate::protocol::report::Room;
+use crate::protocol::write_result::WriteResult;
 use crate::raft::RequestError;
-use crate::storage::StateMachine;
-use crate::storage::disk_reserve::{
+use crate::raft_log::Log;
+use crate::store::StateMachine;
+use crate::store::disk_reserve::{
     Claim, NoSpace, POLL_INTERVAL, Space, SpaceRequest, SpaceShortage,
 };
-use crate::storage::log::Log;
 
 /// How long a write waits for space that the node is about to have. A client's write may take
 /// twice as long.

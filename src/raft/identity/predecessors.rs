@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::advice::MEMBER_FILE;
 use crate::os::own_unit;
-use crate::storage::log::{Log, LogError};
+use crate::protocol::advice::MEMBER_FILE;
+use crate::raft_log::{Log, LogError};
 
 /// Key of the [`Predecessors`], as JSON, in the log's metadata table.
 const PREDECESSORS: &str = "predecessors";

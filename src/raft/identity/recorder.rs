@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 
 use crate::os::blocking_pool::blocking;
 use crate::raft::start_error::StartError;
-use crate::storage::log::Log;
+use crate::raft_log::Log;
 use crate::telemetry::Chain;
 
 /// Records nothing until it has a log.

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
-pub(crate) use crate::format::log_records::NodeIdentity;
-use crate::format::log_records::{COMMITTED_MEMBERSHIP, IDENTITY, INSTALLING, PEER_INCARNATIONS};
-use crate::format::raft_metadata::{self, LogId, StoredMembership};
-use crate::format::wire::peer::Process;
+pub(crate) use crate::model::log_records::NodeIdentity;
+use crate::model::log_records::{COMMITTED_MEMBERSHIP, IDENTITY, INSTALLING, PEER_INCARNATIONS};
+use crate::model::raft_metadata::{self, LogId, StoredMembership};
+use crate::protocol::peer::Process;
 use crate::raft::start_error::StartError;
-use crate::storage::log::{Done, Log};
+use crate::raft_log::{Done, Log};
 
 /// Key of the reason why this node is fenced at every start: its log or all its data was lost, or its
 /// cluster was replaced.

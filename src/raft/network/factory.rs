@@ -18,14 +18,15 @@ use tokio::time::{Instant, sleep};
 
 use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
-use super::{APPEND_TIME, Link, PeerError, Peers, append, rpc_error, snapshot};
-use crate::format::wire::peer::{Answer, Call, Candidacy, Transferred};
+use super::{APPEND_TIME, Link, PeerError, Peers, append, rpc_error};
+use crate::protocol::peer::{Answer, Call, Candidacy, Transferred};
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::error::report_storage_failure;
-use crate::raft::store::outgoing_snapshots::SnapshotFiles;
-use crate::raft::store::state_machine::{RaftSnapshot, SnapshotData};
+use crate::raft::snapshot::outgoing::SnapshotFiles;
+use crate::raft::snapshot::send::send;
+use crate::raft::storage::state_machine::{RaftSnapshot, SnapshotData};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::events;
 use crate::telemetry::storage_failure::Operation;
 
@@ -239,7 +240,7 @@ impl RaftNetworkV2<Types> for Peer {
                 Err(error) => return Err(self.snapshot_failed(error).await),
             };
             let vote = to_vote(&vote);
-            let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
+            let sent = send(&self.peers, self.id, &self.address, vote, copy).await;
             let peer_vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
             // The member now needs the entries that were written during the transfer.
             // `log_compaction` keeps more entries while `sending` exists. So keep `sending` after

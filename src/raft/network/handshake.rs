@@ -25,9 +25,9 @@ use tokio::time::timeout;
 
 use super::LocalNode;
 use super::transport::tcp::Connection;
-use crate::format::compatibility;
-use crate::format::wire::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::input::address::is_address;
+use crate::model::compatibility;
+use crate::protocol::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };

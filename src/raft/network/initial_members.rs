@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::CONNECT_TIME;
 use super::handshake::HandshakeError;
 use super::peer_connections::Peers;
-use crate::format::wire::peer::Purpose;
+use crate::protocol::peer::Purpose;
 
 impl Peers {
     /// The id of a node in `members` that answers and belongs to another cluster, if there is one.

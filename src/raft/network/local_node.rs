@@ -14,19 +14,19 @@ use super::refusal_log::Refusals;
 use super::transport::connector::Connector;
 use super::transport::tls::PeerCertificates;
 use crate::config::values::Protection;
-use crate::format::compatibility;
-use crate::format::wire::peer::Process;
+use crate::model::compatibility;
 use crate::net::certificate::TlsError;
+use crate::protocol::peer::Process;
 use crate::raft::identity::cluster_view::ClusterView;
 use crate::raft::identity::http_addresses::HttpAddresses;
 use crate::raft::identity::known_peers::KnownPeers;
-use crate::raft::identity::leader_contact::LeaderContact;
 use crate::raft::identity::peer_identities::PeerIdentities;
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::recorder::Recorder;
 use crate::raft::identity::records;
+use crate::raft::liveness::leader_contact::LeaderContact;
 use crate::raft::start_error::StartError;
-use crate::storage::log::Log;
+use crate::raft_log::Log;
 
 /// This node, as its peers know it.
 pub(crate) struct LocalNode {

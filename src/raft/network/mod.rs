@@ -1,5 +1,5 @@
 //! The protocol between nodes: gRPC frames over HTTP/2 and TCP. The messages are encoded as
-//! [`wire::peer`](crate::format::wire::peer) describes.
+//! [`wire::peer`](crate::protocol::peer) describes.
 //! It uses `disk`, `identity` and `store`.
 //!
 //! Invariants:
@@ -38,14 +38,13 @@ pub(super) mod handshake;
 mod heartbeat_link;
 mod initial_members;
 pub(super) mod keep_alive;
-mod local_node;
+pub(crate) mod local_node;
 pub(super) mod message_checks;
-mod peer_connections;
-mod peer_error;
+pub(crate) mod peer_connections;
+pub(crate) mod peer_error;
 pub(super) mod probe;
 mod reachability;
 mod refusal_log;
-pub(super) mod snapshot;
 pub(super) mod traffic;
 pub(super) mod transport;
 
@@ -54,9 +53,6 @@ use std::time::Duration;
 pub(super) use self::local_node::LocalNode;
 pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
-pub(super) use self::snapshot::Receiver;
-#[cfg(test)]
-pub(super) use self::snapshot::send_as as send_snapshot_as;
 
 use crate::config::values::Protection;
 use crate::telemetry::events;

@@ -27,11 +27,11 @@ use super::traffic::Traffic;
 use super::transport::tcp::Connection;
 use super::transport::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
-use crate::format::advice::{NodeState, next_step};
-use crate::format::entry::Vote;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{Answer, Call, Process, Purpose, decode, encode};
-use crate::format::wire::report::Report;
+use crate::model::entry::Vote;
+use crate::model::raft_metadata::LogId;
+use crate::protocol::advice::{NodeState, next_step};
+use crate::protocol::peer::{Answer, Call, Process, Purpose, decode, encode};
+use crate::protocol::report::Report;
 use crate::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";
@@ -133,13 +133,13 @@ impl Link {
         }
     }
 
-    pub(super) fn timeout(&self) -> PeerError {
+    pub(crate) fn timeout(&self) -> PeerError {
         PeerError::Timeout { id: self.id }
     }
 
     /// The error for a request that failed with `status`. It says whether the peer may have
     /// processed the request.
-    pub(super) fn lost(&self, status: Status) -> PeerError {
+    pub(crate) fn lost(&self, status: Status) -> PeerError {
         if grpc::was_not_processed(&status) {
             return PeerError::Closing { id: self.id };
         }
@@ -147,7 +147,7 @@ impl Link {
         PeerError::Interrupted { id, source }
     }
 
-    pub(super) fn invalid_response(&self, what: &dyn std::fmt::Display) -> PeerError {
+    pub(crate) fn invalid_response(&self, what: &dyn std::fmt::Display) -> PeerError {
         PeerError::InvalidResponse {
             id: self.id,
             what: what.to_string(),

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::handshake::HandshakeError;
-use crate::format::wire::peer::{MigrationProgress, encode};
+use crate::protocol::peer::{MigrationProgress, encode};
 use crate::raft::types::Types;
 
 /// Why a request to a peer failed.
@@ -66,7 +66,7 @@ impl PeerError {
 }
 
 /// Encodes a message for node `id`.
-pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, PeerError> {
+pub(crate) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, PeerError> {
     encode(message).map(Bytes::from).map_err(|error| {
         // Use the text of the error's source. The error's own text speaks of corrupt data, which is
         // misleading for a message that cannot be encoded.

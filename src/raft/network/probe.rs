@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::grpc::SETTINGS;
 use super::{CONNECT_TIME, PeerError, Peers};
-use crate::format::wire::peer::{Answer, Call};
+use crate::protocol::peer::{Answer, Call};
 
 /// More than a jumbo frame, and less than a second on the slowest supported link.
 const PADDING_BYTES: usize = 10_000;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::transport::tcp::Connection;
-use crate::raft::member_count_limits::MAX_VOTERS;
+use crate::raft::membership::limits::MAX_VOTERS;
 
 /// A read or write of this size is part of a transfer. Heartbeats and pings are smaller, and a full packet
 /// is larger.

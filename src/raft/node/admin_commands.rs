@@ -9,16 +9,16 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::config::values::BackupKind;
-use crate::format::Kind;
-use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::{self, LiveDryRun, PlannedWrites};
 use crate::os::blocking_pool::OPERATORS;
+use crate::protocol::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::raft::identity::records;
-use crate::raft::leader::members;
+use crate::raft::membership::change;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{CommandError, Leadership, MemberReport, Members, RequestError};
-use crate::storage::{Range, StateMachine, StorageError};
+use crate::rows::kind::Kind;
+use crate::store::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
 use crate::telemetry::storage_failure::Operation;
 
@@ -82,7 +82,7 @@ impl Node {
     fn members_from_leader(&self, leader: u64, members: Vec<MemberState>) -> Members {
         Members {
             leader: Some(leader),
-            members: members::with_reachable(members, true, self.0.options.election_timeout),
+            members: change::with_reachable(members, true, self.0.options.election_timeout),
         }
     }
 

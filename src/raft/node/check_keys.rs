@@ -5,12 +5,12 @@
 use tokio::time::timeout;
 
 use super::Node;
-use crate::format::entry::{Change, Request};
-use crate::format::wire::api::corruption::Repair;
+use crate::model::entry::{Change, Request};
 use crate::os::blocking_pool::READS;
+use crate::protocol::api::corruption::Repair;
 use crate::raft::RequestError;
 use crate::raft::timing::REQUEST_TIME;
-use crate::storage::StateMachine;
+use crate::store::StateMachine;
 use crate::telemetry::storage_failure::Operation;
 
 #[derive(Default)]

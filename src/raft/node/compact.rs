@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::Node;
-use crate::format::sqlite::OpenError;
-use crate::format::wire::api::responses::Compacted;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
+use crate::protocol::api::responses::Compacted;
 use crate::raft::{CommandError, Consistency, RequestError};
-use crate::storage::{self, StorageError};
+use crate::sqlite::OpenError;
+use crate::store::{self, StorageError};
 use crate::telemetry::storage_failure::Operation;
 use crate::telemetry::{events, milliseconds};
 
@@ -26,7 +26,7 @@ impl Node {
         // The thread keeps the turn, even if the caller no longer waits for the result.
         let compacting = OPERATORS.run(move || {
             let compacted = compact(&node, turn.path());
-            let discarded = storage::discard_snapshot(turn.path());
+            let discarded = store::discard_snapshot(turn.path());
             compacted.and_then(|done| Ok(discarded.map(|()| done)?))
         });
         match compacting.await.map_err(|_| RequestError::Stopping)? {

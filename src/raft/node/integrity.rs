@@ -6,22 +6,22 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::format::wire::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::fs::names::DataDir;
+use crate::protocol::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::raft::corruption::actions::accept;
 use crate::raft::corruption::actions::forwarded_read::{self, ReadTarget};
 use crate::raft::corruption::backup_reach::BackupReach;
+use crate::raft::corruption::periodic_comparison::ComparisonState;
 use crate::raft::corruption::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
-use crate::raft::store::digest_at_index::Digests;
-use crate::raft::tasks::log_compaction::PURGE_TIMEOUT;
-use crate::raft::tasks::periodic_comparison::ComparisonState;
+use crate::raft::storage::digest_at_index::Digests;
+use crate::raft::storage::log_compaction::PURGE_TIMEOUT;
 use crate::raft::{CommandError, Consistency, RequestError};
-use crate::storage::log::LogError;
-use crate::storage::{QueryResult, StateMachine, StorageError};
+use crate::raft_log::LogError;
+use crate::store::{QueryResult, StateMachine, StorageError};
 use crate::telemetry::storage_failure::Operation;
 
 /// How often a scrub looks whether the corrupt entries that it has found are gone.

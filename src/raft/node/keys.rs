@@ -1,12 +1,12 @@
 //! Writes and reads of keys.
 
 use super::Node;
-use crate::format::entry::Request;
+use crate::model::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::corruption::actions::forwarded_read::ReadTarget;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester};
-use crate::storage::{
+use crate::store::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
 use crate::telemetry::storage_failure::Operation;

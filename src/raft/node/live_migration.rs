@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use super::Node;
-use crate::format::entry::Entry;
+use crate::model::entry::Entry;
 use crate::raft::RequestError;
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::Chain;
 
 impl Node {
-    /// This node's [`ReadLog`](crate::storage::ReadLog). It may wait for the disk.
+    /// This node's [`ReadLog`](crate::store::ReadLog). It may wait for the disk.
     ///
     /// # Errors
     /// When the Raft log cannot be read.

@@ -11,60 +11,59 @@ mod page_checksums;
 mod set_voters;
 mod status;
 mod stop;
-mod watcher;
+pub(super) mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 pub use self::status::RaftStatus;
-pub use self::watcher::{Watch, WatchError};
-use super::client::LeaderClient;
-use super::client::read_batcher::Reads;
 use super::context::Context;
 use super::corruption::actions::{repair, scrub};
 use super::corruption::backup_reach::BackupReach;
+use super::corruption::periodic_comparison::{self, ComparisonState};
 use super::disk::apply_blocked::ApplyCondition;
 use super::disk::health::HealthChannel;
 use super::disk::usage::DiskUsageReader;
 use super::disk::vote_durability::Votes;
 use super::disk::write_gate::WriteGate;
-use super::identity::records;
-use super::leader::leadership_transfer::is_leader;
-use super::leader::vote_lease::VoteLease;
+use super::identity::{accidental_cluster, records};
+use super::liveness::disk_stall::{self, StallMonitor};
+use super::liveness::leadership_transfer::is_leader;
+use super::liveness::own_lag::OwnLag;
+use super::liveness::vote_lease::VoteLease;
+use super::membership::compare_settings::SettingsComparison;
+use super::membership::{report_changes, watcher};
 use super::network::factory::Network;
-use super::network::{self, Receiver};
 use super::options::Options;
+use super::router::LeaderClient;
+use super::router::read_batcher::Reads;
 use super::server::{self, Service};
+use super::snapshot::outgoing::SnapshotFiles;
+use super::snapshot::receive::Receiver;
 use super::start::consensus::{self, OpenedLog, Startup, open_log};
 use super::start_error::StartError;
-use super::store::digest_at_index::WholeRead;
-use super::store::expiry_timers::ExpiryTimers;
-use super::store::log_storage::LogStore;
-use super::store::outgoing_snapshots::SnapshotFiles;
-use super::store::state_machine::{Offered, RaftAdapter};
-use super::store::watch_history::WatchHistory;
-use super::tasks::compare_settings::SettingsComparison;
-use super::tasks::disk_stall::{self, StallMonitor};
-use super::tasks::own_lag::OwnLag;
-use super::tasks::periodic_comparison::{self, ComparisonState};
-use super::tasks::{
-    accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
-};
+use super::storage::digest_at_index::WholeRead;
+use super::storage::log_compaction;
+use super::storage::log_storage::LogStore;
+use super::storage::state_machine::{Offered, RaftAdapter};
 use super::timing::{LONG_HANG, TOO_SLOW};
+use super::ttl::expire_keys;
+use super::ttl::timers::ExpiryTimers;
 use super::types::to_log_id;
-use super::{BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
+use super::watch::history::WatchHistory;
+use super::{BackupFile, Consistency, RequestError, SnapshotDone, network};
 use crate::config::values::Protection;
-use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
+use crate::model::raft_metadata::LogId;
 use crate::net::certificate::TlsError;
 use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
-use crate::storage::disk_reserve::Space;
-use crate::storage::{Checkpoint, StateDigests, StateMachine, StorageError};
+use crate::recovery::new_cluster::RecoveryRecord;
+use crate::store::disk_reserve::Space;
+use crate::store::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;
 use crate::telemetry::storage_failure::Operation;
 
@@ -194,7 +193,7 @@ impl Node {
         let lag = OwnLag::default();
         Ok(Self(Arc::new(RunningNode {
             stall_monitor: disk_stall::watch(&context, vote_lease),
-            change_reporter: report_cluster_changes::start(&context),
+            change_reporter: report_changes::start(&context),
             maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&offered)),
             offered,
             reads: Reads::start(&client, options.readers),
@@ -319,7 +318,7 @@ impl Node {
 
     /// This node's incarnation and session.
     #[cfg(test)]
-    pub(super) fn process(&self) -> crate::format::wire::peer::Process {
+    pub(super) fn process(&self) -> crate::protocol::peer::Process {
         self.0.context.peers.local().process()
     }
 
@@ -338,7 +337,7 @@ impl Node {
 
     /// openraft's handle.
     #[cfg(test)]
-    pub(super) fn raft(&self) -> &super::store::state_machine::Raft {
+    pub(super) fn raft(&self) -> &super::storage::state_machine::Raft {
         &self.0.context.raft
     }
 
@@ -447,7 +446,7 @@ fn start_maintenance(
     let context = &service.leader.context;
     let backups = &service.comparison.digests().scrubber.backups;
     [
-        membership_watcher::start(&service.leader),
+        watcher::start(&service.leader),
         log_compaction::start(context, options.log_keep, &service.snapshot_files, backups),
         periodic_comparison::start(context, &service.comparison, options.compare),
         expire_keys::start(&service.leader),
@@ -494,7 +493,7 @@ fn peer_service(
         snapshot_files: Arc::clone(snapshot_files),
         vote_lease,
         votes: votes.clone(),
-        stopping: watch::Sender::new(false),
+        stopping: tokio::sync::watch::Sender::new(false),
     })
 }
 

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep};
 use super::compact::compact;
 use super::{Node, RunningNode};
 use crate::fs::durable;
-use crate::migration::backup::local;
+use crate::migration::convert::backup::local;
 use crate::os::blocking_pool::{OPERATORS, blocking};
-use crate::storage::StorageError;
+use crate::store::StorageError;
 use crate::telemetry::{Chain, events};
 
 /// How often the node looks whether the file needs checksums, and whether there is room for them.

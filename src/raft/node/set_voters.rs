@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::Node;
-use crate::raft::member_count_limits::MAX_VOTERS;
+use crate::raft::membership::limits::MAX_VOTERS;
 use crate::raft::{CommandError, Member, Members};
 
 impl Node {

@@ -6,16 +6,17 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
 use super::Node;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::api::corruption::Integrity;
 use crate::fs::names::DataDir;
+use crate::model::raft_metadata::LogId;
+use crate::protocol::api::corruption::Integrity;
 use crate::raft::Member;
-use crate::raft::client::feature_level;
-use crate::raft::leader::{leadership_transfer, members, survey};
-use crate::raft::start::force_new_cluster::RecoveryRecord;
+use crate::raft::liveness::{leadership_transfer, survey};
+use crate::raft::membership::change;
+use crate::raft::router::feature_level;
 use crate::raft::types::{Types, addresses, to_log_id};
-use crate::storage::Sizes;
-use crate::storage::disk_reserve::Free;
+use crate::recovery::new_cluster::RecoveryRecord;
+use crate::store::Sizes;
+use crate::store::disk_reserve::Free;
 use crate::telemetry::milliseconds;
 
 /// The state of consensus and storage, for operators.
@@ -174,8 +175,8 @@ impl Node {
     fn own_members(&self, metrics: &RaftMetrics<Types>) -> Vec<Member> {
         let node = &self.0;
         let leads = metrics.state == ServerState::Leader;
-        let known = members::member_states(metrics);
-        let mut members = members::with_reachable(known, leads, node.options.election_timeout);
+        let known = change::member_states(metrics);
+        let mut members = change::with_reachable(known, leads, node.options.election_timeout);
         for member in &mut members {
             let link = node.context.peers.existing_link(member.id);
             member.protocol = link.map(|link| link.protocol());

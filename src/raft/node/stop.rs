@@ -10,8 +10,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::format::wire::peer::Refusal;
-use crate::raft::leader::leadership_transfer;
+use crate::protocol::peer::Refusal;
+use crate::raft::liveness::leadership_transfer;
 use crate::raft::start_error::StartError;
 use crate::telemetry::events;
 

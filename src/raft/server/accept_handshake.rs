@@ -8,8 +8,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::format::compatibility;
-use crate::format::wire::peer::{Hello, Process, Purpose, Verdict};
+use crate::model::compatibility;
+use crate::protocol::peer::{Hello, Process, Purpose, Verdict};
+use crate::raft::identity::accidental_cluster;
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
@@ -19,7 +20,6 @@ use crate::raft::network::handshake::{
 };
 use crate::raft::network::transport::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
-use crate::raft::tasks::accidental_cluster;
 
 /// The timeout for asking which process runs at a node's address. That happens during a handshake.
 /// The connecting peer waits only `CONNECT_TIME` for the whole handshake, so this timeout must be

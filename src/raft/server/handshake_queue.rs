@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Service, accept_handshake};
-use crate::format::wire::peer::Process;
+use crate::protocol::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
 use crate::raft::network::keep_alive::{self, Receipts};

@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::format::compatibility;
-use crate::format::wire::peer::{Hello, MigrationProgress, Verdict};
+use crate::model::compatibility;
 use crate::os::blocking_pool::blocking;
+use crate::protocol::peer::{Hello, MigrationProgress, Verdict};
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::transport::tcp::{Connection, Listener};
 use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
@@ -114,7 +114,7 @@ async fn respond(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::format::wire::peer::Purpose;
+    use crate::protocol::peer::Purpose;
 
     #[tokio::test]
     async fn a_node_that_migrates_says_how_far_it_is_and_lets_nobody_in() {

@@ -20,34 +20,34 @@ use tonic::body::Body;
 use tonic::server::StreamingService;
 use tonic::{Status, Streaming};
 
-use crate::format::entry;
-use crate::format::limits;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{
+use crate::model::raft_metadata::LogId;
+use crate::model::{entry, limits};
+use crate::os::pauses::Moment;
+use crate::protocol::peer::{
     Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode,
 };
-use crate::os::pauses::Moment;
-use crate::raft::RequestError;
-use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::corruption::actions::{forwarded_read, repair_snapshot};
+use crate::raft::corruption::actions::forwarded_read;
+use crate::raft::corruption::periodic_comparison::ComparisonState;
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
-use crate::raft::leader::vote_lease::VoteLease;
-use crate::raft::leader::{core_state, survey};
+use crate::raft::liveness::survey;
+use crate::raft::liveness::vote_lease::VoteLease;
+use crate::raft::membership::compare_settings::SettingsComparison;
 use crate::raft::network::grpc::{
     APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, RECEIPTS, REPORT, SETTINGS, SNAPSHOT,
     TOKENS,
 };
 use crate::raft::network::keep_alive::Receipts;
 use crate::raft::network::message_checks::implausible;
-use crate::raft::network::snapshot::{self, Receiver};
 use crate::raft::network::{LocalNode, Peers, append};
-use crate::raft::store::outgoing_snapshots::SnapshotFiles;
-use crate::raft::store::state_machine::Raft;
-use crate::raft::tasks::compare_settings::SettingsComparison;
-use crate::raft::tasks::periodic_comparison::ComparisonState;
+use crate::raft::router::{Confirmation, LeaderClient};
+use crate::raft::snapshot::fetch;
+use crate::raft::snapshot::outgoing::SnapshotFiles;
+use crate::raft::snapshot::receive::{self, Receiver};
+use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::PRE_VOTE_TIME;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
+use crate::raft::{RequestError, core_state};
 use crate::telemetry::counters;
 
 /// How long peers may take to learn that their connections are closing, and to close them.
@@ -112,7 +112,7 @@ impl StreamingService<Bytes> for Rpc {
                     let gate = &service.leader.context.gate;
                     append::receive(&service.raft, service.local(), gate, from, messages)
                 }
-                SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
+                SNAPSHOT => receive::receive(&service.receiver, from, messages),
                 COPY | READ if !service.local().cluster.is_member(from) => {
                     return Err(Status::failed_precondition("only a member gets a copy"));
                 }
@@ -128,8 +128,7 @@ impl StreamingService<Bytes> for Rpc {
                         Arc::clone(&context.state_machine),
                         &context.condition.corruption,
                     );
-                    repair_snapshot::respond(machine, corruption, &service.snapshot_files, messages)
-                        .await?
+                    fetch::respond(machine, corruption, &service.snapshot_files, messages).await?
                 }
                 _ => return Err(Status::unimplemented("no such request")),
             };

@@ -4,15 +4,15 @@
 use std::path::Path;
 
 use crate::config::values::Backend;
-use crate::format::log_records::NodeIdentity;
-use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages::{self, ExplainedError};
-use crate::migration::planner::raft_log::log_consistency::LogAndState;
-use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::rules::members;
-use crate::migration::planner::start_problem::{NodeFiles, StartProblem};
+use crate::migration::detect::messages::{self, ExplainedError};
+use crate::migration::detect::raft_log::log_consistency::LogAndState;
+use crate::migration::detect::request::ConfiguredNode;
+use crate::migration::detect::rules::members;
+use crate::migration::detect::start_problem::{NodeFiles, StartProblem};
+use crate::model::log_records::NodeIdentity;
+use crate::model::raft_metadata::Membership;
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 

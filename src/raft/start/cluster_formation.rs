@@ -15,19 +15,19 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::checks;
-use crate::format::entry::{Entry, Payload};
-use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
-use crate::format::wire::peer::{Answer, Call};
 use crate::fs::durable;
-use crate::migration::planner::messages::ids;
+use crate::migration::detect::messages::ids;
+use crate::model::entry::{Entry, Payload};
+use crate::model::raft_metadata::{LogId, Membership, NodeAddress};
+use crate::protocol::peer::{Answer, Call};
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::network::{CONNECT_TIME, Peers};
 use crate::raft::options::Options;
 use crate::raft::run_state::RunState;
 use crate::raft::start_error::StartError;
-use crate::raft::store::log_storage::LogStore;
-use crate::raft::store::state_machine::Raft;
+use crate::raft::storage::log_storage::LogStore;
+use crate::raft::storage::state_machine::Raft;
 use crate::telemetry::events;
 
 /// Only a report waits for the call, so it need not be frequent.

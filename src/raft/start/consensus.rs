@@ -12,30 +12,31 @@ use super::checks;
 use super::cluster_formation::{
     Formation, form, provisional_id, warn_of_missing_members, warn_of_other_cluster,
 };
-use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::{Founding, replay_and_jump};
 use super::only_voter::lead_if_only_voter;
-use crate::format::advice::NEEDS_NEW_ID;
-use crate::format::entry::{Entry, Payload};
-use crate::format::log_records::{ACCEPTED, stored_index};
-use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
-use crate::migration::planner::raft_log::last_writes;
-use crate::migration::planner::raft_log::log_consistency::LogAndState;
+use crate::migration::detect::raft_log::last_writes;
+use crate::migration::detect::raft_log::log_consistency::LogAndState;
+use crate::model::entry::{Entry, Payload};
+use crate::model::log_records::{ACCEPTED, stored_index};
+use crate::model::raft_metadata::{LogId, Membership};
 use crate::os::blocking_pool::blocking;
+use crate::protocol::advice::NEEDS_NEW_ID;
 use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::identity::cluster_id;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::network::factory::Network;
 use crate::raft::network::{self, LocalNode, Peers};
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
-use crate::raft::store::log_storage::LogStore;
-use crate::raft::store::state_machine::{Raft, RaftAdapter};
-use crate::raft::tasks::{cluster_id, log_compaction};
+use crate::raft::storage::log_compaction;
+use crate::raft::storage::log_storage::LogStore;
+use crate::raft::storage::state_machine::{Raft, RaftAdapter};
 use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use crate::raft::types::to_membership;
-use crate::storage::log::Log;
-use crate::storage::{Applied, Range, StateMachine, StorageError};
+use crate::raft_log::Log;
+use crate::recovery::new_cluster::{self, RecoveryRecord};
+use crate::store::{Applied, Range, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
 
 /// Bytes of entries that are read at once.
@@ -129,7 +130,7 @@ pub(crate) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
-    let recovery = force_new_cluster::recovery(&log)?;
+    let recovery = new_cluster::recovery(&log)?;
     Ok(OpenedLog {
         founding: Founding::read(
             &log,

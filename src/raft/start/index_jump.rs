@@ -11,12 +11,12 @@ use std::time::{Duration, SystemTime};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::force_new_cluster::RecoveryRecord;
-use crate::format::log_records::NodeIdentity;
-use crate::format::raft_metadata::LogId;
+use crate::model::log_records::NodeIdentity;
+use crate::model::raft_metadata::LogId;
 use crate::raft::identity::predecessors::Predecessors;
-use crate::raft::store::state_machine::RaftAdapter;
-use crate::storage::log::{Log, LogError};
+use crate::raft::storage::state_machine::RaftAdapter;
+use crate::raft_log::{Log, LogError};
+use crate::recovery::new_cluster::RecoveryRecord;
 
 /// 2026-01-01. From then on, microseconds stay below 2^52 for 140 years, so JavaScript can hold them.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);

@@ -4,6 +4,5 @@
 pub(crate) mod checks;
 pub(crate) mod cluster_formation;
 pub(crate) mod consensus;
-pub(crate) mod force_new_cluster;
 mod index_jump;
 mod only_voter;

@@ -10,12 +10,12 @@ use std::ops::RangeInclusive;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
 
-use crate::format::entry::Payload;
+use crate::model::entry::Payload;
 use crate::os::blocking_pool::blocking;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::start_error::StartError;
-use crate::raft::store::state_machine::Raft;
-use crate::storage::log::{Log, LogError};
+use crate::raft::storage::state_machine::Raft;
+use crate::raft_log::{Log, LogError};
 
 /// The resume entries at the end of `log`, with the one that this start is about to write.
 fn resume_entries(log: &Log) -> Result<RangeInclusive<u64>, LogError> {

@@ -4,8 +4,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::format::entry::{Idempotent, Plain};
-use crate::storage::StateDigests;
+use crate::model::entry::{Idempotent, Plain};
+use crate::store::StateDigests;
 use Backend::{Memory, Redb, Sqlite};
 
 const VALUE: &str = "a value that takes its place in the log and in the state machine";

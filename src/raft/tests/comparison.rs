@@ -1,7 +1,7 @@
 //! The periodic comparison of the members' data.
 
 use super::*;
-use crate::raft::tasks::periodic_comparison::ComparisonTask;
+use crate::raft::corruption::periodic_comparison::ComparisonTask;
 
 /// Regression test: a leader that was deposed during a comparison ran all remaining attempts. Each
 /// made all members read their data.

@@ -7,19 +7,19 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
 use crate::config::values::Backend;
-use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, in_a_test};
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::disk::health::{HealthChannel, LockReport};
-use crate::raft::store::log_storage::LogStore;
-use crate::raft::store::state_machine::RaftAdapter;
+use crate::raft::storage::log_storage::LogStore;
+use crate::raft::storage::state_machine::RaftAdapter;
 use crate::raft::types::Types;
-use crate::storage::log::Log;
-use crate::storage::{self, StateMachine};
+use crate::raft_log::Log;
+use crate::store::{self, StateMachine};
 
 struct Builder(Backend);
 
@@ -68,7 +68,7 @@ fn opened(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
     };
     let control = Control::new(&NoObserver);
     let prepared = migration::prepare(&locked, &options, &control).unwrap();
-    storage::open(&prepared, 2).unwrap()
+    store::open(&prepared, 2).unwrap()
 }
 
 #[test]

@@ -4,14 +4,14 @@ use std::fs::File;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::super::network::send_snapshot_as;
 use super::untrusted_peers::impostor;
 use super::*;
-use crate::format::entry::{Entry, Payload, Vote};
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::SnapshotHead;
 use crate::fs::durable;
+use crate::model::entry::{Entry, Payload, Vote};
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::in_a_test;
+use crate::protocol::peer::SnapshotHead;
+use crate::raft::snapshot::send::send_as;
 
 /// The value in the snapshot that the test corrupts.
 const VALUE: &str = "what the leader holds";
@@ -83,7 +83,7 @@ async fn assert_refused(at_sender: bool) {
         let (file, head) = changed(vote, at_sender);
         let fake_leader = impostor(&cluster, leader, &id, SECRET);
         // Where another one leads by now, it is not even taken.
-        if let Err(refused) = send_snapshot_as(&fake_leader, to, &head, file).await {
+        if let Err(refused) = send_as(&fake_leader, to, &head, file).await {
             break (refused, leader, to);
         }
     };

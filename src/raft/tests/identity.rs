@@ -7,8 +7,8 @@ use super::*;
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::CommandError;
 use crate::raft::start::cluster_formation::form;
-use crate::raft::store::log_storage::LogStore;
-use crate::storage::log::Log;
+use crate::raft::storage::log_storage::LogStore;
+use crate::raft_log::Log;
 
 /// Three nodes that have all met, of which two have lost their disks. The third is down.
 async fn two_empty_and_one_with_data() -> (Cluster, String) {

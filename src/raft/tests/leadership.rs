@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{Answer, Call};
+use crate::model::raft_metadata::LogId;
+use crate::protocol::peer::{Answer, Call};
 use crate::raft::CommandError;
 use crate::raft::types::from_log_id;
 

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::raft::CommandError;
-use crate::raft::leader::members::complete_change;
+use crate::raft::membership::change::complete_change;
 
 impl Cluster {
     /// A node with an empty directory that waits to be added.

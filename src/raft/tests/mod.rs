@@ -22,14 +22,13 @@ use std::time::Duration;
 
 use self::consensus_suite::fresh;
 use super::{AppliedWrite, Consistency, Node, Options, RaftStatus, RequestError};
-use crate::config::values::PeerFiles;
-use crate::config::values::{Backend, Protection, Secret};
-use crate::format::entry::{Entry, Payload, Request};
-use crate::format::raft_metadata::LogId;
+use crate::config::values::{Backend, PeerFiles, Protection, Secret};
 use crate::fs::names::DataDir;
+use crate::model::entry::{Entry, Payload, Request};
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::start::cluster_formation::initial_membership;
-use crate::storage::log::Log;
+use crate::raft_log::Log;
 use common::authority::Authority;
 use common::memory::quick_dir;
 

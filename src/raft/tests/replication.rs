@@ -1,12 +1,12 @@
 //! Forming a cluster, writing and reading on any node, and losing the leader.
 
 use super::*;
-use crate::format::entry::{Outcome, Vote};
+use crate::model::entry::{Outcome, Vote};
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::identity::records::{NodeIdentity, record};
 use crate::raft::start::cluster_formation::provisional_id;
-use crate::storage::Range;
-use crate::storage::log::Log;
+use crate::raft_log::Log;
+use crate::store::Range;
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];
 

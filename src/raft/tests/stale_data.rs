@@ -9,7 +9,7 @@ use super::*;
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::network::{Peers, append};
 use crate::raft::types::{from_log_id, to_vote};
-use crate::storage::log::Log;
+use crate::raft_log::Log;
 
 impl Cluster {
     /// Stops node `id`, and returns a copy of its directory.
@@ -246,7 +246,7 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     set(cluster.node(1), "key", "old").await.unwrap();
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let term = cluster.node(leader).status().term + 5;
-    let last = crate::format::raft_metadata::LogId::of(term, leader, 100);
+    let last = crate::model::raft_metadata::LogId::of(term, leader, 100);
     let vote = openraft::Vote::new(term, leader);
     let mut request = VoteRequest::new(vote, Some(from_log_id(last)));
     let followed = cluster
@@ -301,7 +301,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         cluster.stop(id).await;
     }
     let log = DataDir::new(cluster.dirs[2].path()).raft_log();
-    let recovery = crate::raft::RecoveryRecord {
+    let recovery = crate::recovery::new_cluster::RecoveryRecord {
         command: "new-cluster".into(),
         program: String::new(),
         uid: 0,
@@ -313,7 +313,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
     };
     let address = &cluster.addresses[&3];
     let bootstrapped = in_a_test(|| {
-        crate::raft::found_cluster(
+        crate::recovery::new_cluster::found_cluster(
             &log,
             None,
             3,

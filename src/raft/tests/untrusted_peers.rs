@@ -5,11 +5,11 @@ use tokio::net::TcpStream;
 
 use super::super::network::{LocalNode, PeerError, Peers};
 use super::*;
-use crate::format::entry::{Idempotent, Plain, Vote};
-use crate::format::limits::MAX_KEY_BYTES;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::peer::{Answer, Call, Candidacy, Purpose};
+use crate::model::entry::{Idempotent, Plain, Vote};
+use crate::model::limits::MAX_KEY_BYTES;
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::in_a_test;
+use crate::protocol::peer::{Answer, Call, Candidacy, Purpose};
 
 /// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {

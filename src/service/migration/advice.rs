@@ -3,14 +3,14 @@
 
 use crate::config::sections::Sections;
 use crate::config::values::{Backend, MigrationMode};
-use crate::format::sqlite::OpenError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages::corruption;
+use crate::migration::detect::messages::corruption;
 use crate::os::exit::Exit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
-use crate::storage::StorageError;
+use crate::sqlite::OpenError;
+use crate::store::StorageError;
 use crate::telemetry::{Chain, events};
 
 /// The message of an error after which the node serves on.

@@ -18,7 +18,6 @@ use tokio::sync::watch;
 
 use super::advice;
 use super::reporter::Reporter;
-use crate::format::wire::api::responses::LiveMigration;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
@@ -27,12 +26,13 @@ use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use crate::migration::{MigrationError, Prepared, live};
 use crate::os::blocking_pool::blocking;
 use crate::os::{panics, threads};
+use crate::protocol::api::responses::LiveMigration;
 use crate::raft::Node;
 use crate::service::error::NodeError;
 use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
 use crate::service::{Lifecycle, OpenStorage, migration_options};
-use crate::storage::{CatchUp, LiveEngine, StateMachine};
+use crate::store::{CatchUp, LiveEngine, StateMachine};
 use crate::telemetry::events;
 
 /// A migration that is done within this time logs no progress.

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use crate::config::rewrite::RewriteError;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages::report;
-use crate::migration::planner::plan::StartWarning;
+use crate::migration::detect::messages::report;
+use crate::migration::detect::plan::StartWarning;
 use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
-use crate::statefile::reader::Unsortable;
+use crate::rows::read_error::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
 
 fn log_leftovers(paths: &[PathBuf], dir: &Path) {

@@ -19,19 +19,17 @@ use self::reporter::Reporter;
 use super::error::NodeError;
 use super::progress::{StartStage, progress_for_peers};
 use super::signals::{Signal, Signals};
-use super::start_checks;
-use super::{Lifecycle, migration_options, node_options};
+use super::{Lifecycle, migration_options, node_options, start_checks};
 use crate::config::LoadedConfig;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::EmptyStart;
-use crate::migration::MigrationError;
+use crate::migration::detect::plan::{InitialState, StartPlan};
+use crate::migration::detect::request::PlanCaller;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
-use crate::migration::planner;
-use crate::migration::planner::plan::{InitialState, StartPlan};
-use crate::migration::planner::request::PlanCaller;
 use crate::migration::progress::Control;
+use crate::migration::{MigrationError, detect};
 use crate::os::threads;
 use crate::raft;
 use crate::telemetry::events;
@@ -103,7 +101,7 @@ impl MigrationTask<'_> {
         let empty_start = match &plan.initial_state {
             InitialState::Empty(prior_data) if !prior_data.is_empty() && !may_start_empty => {
                 Some(EmptyStart {
-                    prior_data: planner::messages::listed(prior_data),
+                    prior_data: detect::messages::listed(prior_data),
                     joins: settings.cluster.join,
                 })
             }
@@ -222,7 +220,7 @@ fn log_initial_state(initial_state: &InitialState, dir: &Path, is_intended: bool
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}, although data was found in {}",
-            planner::messages::listed(prior_data)
+            detect::messages::listed(prior_data)
         ),
     }
 }

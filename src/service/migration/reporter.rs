@@ -8,13 +8,14 @@ use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::messages::log;
-use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::KeptFile;
-use crate::migration::planner::decide::table::Decision;
+use crate::migration::Prepared;
+use crate::migration::convert::backup;
+use crate::migration::detect::decide::table::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::migration::{Prepared, backup};
+use crate::rows::kind::Kind;
 use crate::service::progress::{PhaseWork, ProgressSinks, StartProgress, StartStage};
 use crate::telemetry::{events, milliseconds};
 

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use super::{StartProgress, StartStage};
-use crate::format::wire::api::responses::LiveMigration;
 use crate::http::{self, AppState, NodePhase};
 use crate::migration::progress::{Phase, Unit};
 use crate::os::systemd_notify::Notify;
+use crate::protocol::api::responses::LiveMigration;
 use crate::raft::MigrationProgress;
 use crate::service::start_watchdog::StartWatchdog;
 

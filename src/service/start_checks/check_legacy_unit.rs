@@ -14,11 +14,12 @@ use crate::config::legacy_unit::{DROP_IN, NO_DATA, PENDING_FILE, VARIABLE, value
 use crate::config::translate::Translation;
 use crate::config::values::Backend;
 use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote, sqlite_vfs};
-use crate::migration::planner::request::PlanCaller;
-use crate::migration::summary::DataSummary;
+use crate::fs::{durable, shell_quote};
+use crate::migration::detect::request::PlanCaller;
+use crate::migration::detect::summary::DataSummary;
 use crate::os::own_unit;
 use crate::service::error::NodeError;
+use crate::sqlite::vfs;
 
 /// The package keeps the program that it replaces under this name.
 const REPLACED_PROGRAM: &str = "/usr/bin/aspen-node.legacy";
@@ -105,7 +106,7 @@ pub(in crate::service) fn require_plain_start(
              memory. {remedy}"
         )));
     }
-    sqlite_vfs::install();
+    vfs::install();
     if let Ok(Some(data)) = DataSummary::read(&dir)
         && data.membership.nodes.len() > 1
         && cluster.initial_members.is_empty()

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::config::{LoadedConfig, Origin};
 use crate::fs::durable::{self, has_node_data};
-use crate::migration::planner::facts::host_evidence::service_that_uses;
+use crate::migration::detect::facts::host_evidence::service_that_uses;
 use crate::service::error::NodeError;
 
 /// Fails if this node would start empty although the service with the same configuration has data.

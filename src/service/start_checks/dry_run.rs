@@ -8,15 +8,16 @@ use std::sync::Arc;
 use nix::unistd::{AccessFlags, access};
 
 use crate::config::LoadedConfig;
+use crate::fs::durable;
 use crate::fs::lock::{self, LockError};
 use crate::fs::names::DataDir;
-use crate::fs::{durable, sqlite_vfs};
-use crate::migration::planner::messages::report;
-use crate::migration::planner::plan::{StartPlan, Unchecked};
-use crate::migration::planner::request::PlanCaller;
+use crate::migration::detect::messages::report;
+use crate::migration::detect::plan::{StartPlan, Unchecked};
+use crate::migration::detect::request::PlanCaller;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
 use crate::service::migration_options;
+use crate::sqlite::vfs;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
@@ -102,7 +103,7 @@ pub(in crate::service) fn with_other_errors(
 
 /// The first error has the exit code with which a start would end.
 pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
-    sqlite_vfs::install();
+    vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     if let Err(held) = lock::require_unused(&dir) {

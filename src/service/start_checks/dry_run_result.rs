@@ -4,7 +4,7 @@ use super::dry_run::check_start;
 use crate::config::LoadedConfig;
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages::report;
+use crate::migration::detect::messages::report;
 use crate::os::exit::Exit;
 use crate::service::error::NodeError;
 use crate::telemetry::Chain;

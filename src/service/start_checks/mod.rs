@@ -23,22 +23,23 @@ use std::sync::atomic::AtomicBool;
 use super::error::NodeError;
 use super::migration_options;
 use crate::config::LoadedConfig;
-use crate::format::advice;
-use crate::format::entry::Entry;
+use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::fs::{durable, sqlite_vfs};
+use crate::migration::detect;
+use crate::migration::detect::messages;
+use crate::migration::detect::plan::StartPlan;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
+use crate::migration::detect::start_problem::StartProblem;
 use crate::migration::dry_run::DryRun;
-use crate::migration::planner;
-use crate::migration::planner::messages;
-use crate::migration::planner::plan::StartPlan;
-use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
-use crate::migration::planner::start_problem::StartProblem;
 use crate::migration::progress::{Control, NoObserver};
+use crate::model::entry::Entry;
 use crate::os::exit::Exit;
 use crate::os::own_unit;
+use crate::protocol::advice;
 use crate::raft::{self, StartError};
-use crate::storage::log;
+use crate::raft_log;
+use crate::sqlite::vfs;
 use crate::telemetry::Chain;
 
 /// Returns the plan, and its errors. Temporary failures come first, then errors in the data, then the
@@ -56,7 +57,7 @@ pub(super) fn run(
     {
         errors.push(StartError::from(error).into());
     }
-    let mut plan = planner::plan_start(&StartRequest {
+    let mut plan = detect::plan_start(&StartRequest {
         dir: &dir,
         backend: settings.cluster.storage_backend,
         mode: settings.migration.mode,
@@ -114,7 +115,7 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
     if error.exit() == Exit::TemporaryFailure || is_closed || durable::has_node_data(dir) {
         return error;
     }
-    sqlite_vfs::install();
+    vfs::install();
     let (_, errors) = run(loaded, PlanCaller::DryRun, Arc::default());
     match errors
         .into_iter()
@@ -126,7 +127,7 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
 }
 
 fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartProblem> {
-    let entries = log::entries_in_wal(stored.path(), &stored.records, stored.last);
+    let entries = raft_log::entries_in_wal(stored.path(), &stored.records, stored.last);
     entries.map_err(|error| StartProblem::LogFailed {
         exit: error.exit(),
         text: Chain(&error).to_string(),

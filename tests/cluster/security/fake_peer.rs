@@ -2,8 +2,8 @@
 
 use std::io::{self, Read, Write};
 
-use aspen::format::compatibility;
-use aspen::format::wire::peer::{Hello, Process, Purpose, Verdict};
+use aspen::model::compatibility;
+use aspen::protocol::peer::{Hello, Process, Purpose, Verdict};
 
 /// The first message of node `from` of `cluster` to node `to`, with a new incarnation.
 pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {

@@ -4,7 +4,7 @@
 use aspen::fs::{lock::LockedDir, names::DataDir};
 use aspen::migration::progress::{Control, NoObserver};
 use aspen::migration::{MigrationOptions, live};
-use aspen::storage::{LiveEngine, Range, StateMachine as _};
+use aspen::store::{LiveEngine, Range, StateMachine as _};
 
 use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
 use aspen::migration::history::RunInfo;
 use aspen::migration::progress::{Control, NoObserver};
+use aspen::rows::kind::Kind;
 use xxhash_rust::xxh3::xxh3_128;
 
 pub(crate) const PAGE: usize = 4096;

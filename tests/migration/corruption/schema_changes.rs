@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use aspen::format::sqlite::{IDEMPOTENCY_SCHEMA, MIGRATIONS_SCHEMA, SCHEMA, schema};
+use aspen::sqlite::{IDEMPOTENCY_SCHEMA, MIGRATIONS_SCHEMA, SCHEMA, schema};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 

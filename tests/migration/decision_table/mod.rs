@@ -9,11 +9,11 @@ mod on_disk;
 use std::path::PathBuf;
 
 use aspen::config::values::Backend;
-use aspen::format::Kind;
+use aspen::datafile::reader::Identity;
+use aspen::migration::detect::decide::inspect::{Inventory, RedbFile, SqliteFile};
+use aspen::migration::detect::decide::table::{Decision, StartRefusal, decide};
 use aspen::migration::history::Record;
-use aspen::migration::planner::decide::inspect::{Inventory, RedbFile, SqliteFile};
-use aspen::migration::planner::decide::table::{Decision, StartRefusal, decide};
-use aspen::statefile::reader::Identity;
+use aspen::rows::kind::Kind;
 use proptest::prelude::*;
 
 const R: &str = "state-machine.redb";

@@ -4,8 +4,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE};
-use super::{legacy_node, plain_rows, rows_of, run, tool};
+use super::{
+    CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE, legacy_node, plain_rows, rows_of, run, tool,
+};
 use common::paths::migrate_program;
 use common::{contents, migrate, read};
 
@@ -239,7 +240,7 @@ fn the_errors_begin_as_the_guide_quotes_them() {
     assert!(exists.err.starts_with(expected), "{}", exists.err);
     assert_eq!(std::fs::read(work.join(SQLITE)).unwrap(), b"somebody's");
 
-    use aspen::statefile::writer::TargetError;
+    use aspen::rows::write_error::TargetError;
     let (wanted, found) = (1234, 1233);
     let count = TargetError::Count { wanted, found };
     assert!(count.to_string().starts_with("Key count mismatch: "));

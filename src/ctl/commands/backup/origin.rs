@@ -9,7 +9,7 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::migration::planner::facts::prior_data::NIGHTLY_BACKUPS;
+use crate::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
 use crate::telemetry::Chain;
 
 /// A backup counts as scheduled if it `is_rotated`, or lies among the nightly ones. A failure is only a

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::rows::{ImportFormat, ImportRow};
 use crate::ctl::error::CtlError;
-use crate::format::limits::{self, InvalidWrite};
-use crate::format::wire::api::requests::Pair;
+use crate::model::limits::{self, InvalidWrite};
+use crate::protocol::api::requests::Pair;
 
 /// What becomes of the rows.
 pub(super) enum Decoded {

@@ -1,8 +1,8 @@
 //! Names a file that is not JSON, and says what to do with it. This is a guess from the first
 //! bytes, made only after the file has failed to parse.
 
-use crate::format::redb::header;
 use crate::input::encoding;
+use crate::redb::header;
 
 /// How much of a file is looked at.
 pub(super) const START_BYTES: u64 = 1024;

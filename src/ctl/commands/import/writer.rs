@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::ctl::commands::keys::{KEYS_PER_REQUEST, require_ttls, write_batch};
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::requests::Pair;
+use crate::protocol::api::requests::Pair;
 
 /// The memory for pairs that wait to be sent.
 const WINDOW_BYTES: usize = 16 << 20;

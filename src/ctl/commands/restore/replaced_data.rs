@@ -6,13 +6,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::ctl::error::CtlError;
-use crate::format::rfc3339;
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::fs::names::{DataDir, SET_ASIDE};
-use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::summary::stored_identity;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::summary::stored_identity;
+use crate::model::rfc3339;
 use crate::raft::Predecessors;
-use crate::statefile::reader::{FileRole, Metadata, Source};
+use crate::rows::metadata::Metadata;
 
 /// The predecessors of a cluster that is restored from `backup` in the place of `dir`. Fails if nothing
 /// tells to which index that cluster can safely skip ahead.

@@ -20,8 +20,8 @@ use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::wait::{for_members, wait_for};
-use crate::format::wire::api::requests::{NewMember, Role};
-use crate::format::wire::api::responses::{Members, Status};
+use crate::protocol::api::requests::{NewMember, Role};
+use crate::protocol::api::responses::{Members, Status};
 
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 

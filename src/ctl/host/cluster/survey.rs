@@ -16,7 +16,7 @@ use crate::config::known_members::KnownMembers;
 use crate::ctl::connection::explore::{Clusters, Responses, explore, statuses};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::refusal::Refusal;
-use crate::format::wire::api::responses::{Member, Status};
+use crate::protocol::api::responses::{Member, Status};
 
 /// The nodes, by the addresses of their APIs.
 pub(in crate::ctl::host) trait Nodes {
@@ -395,7 +395,7 @@ fn use_spelling_of_file(member: &mut Member, file: &ClusterFile) {
 mod tests {
     use super::*;
     use crate::ctl::host::samples;
-    use crate::format::wire::api::responses::Recovery;
+    use crate::protocol::api::responses::Recovery;
 
     #[test]
     fn only_the_latest_restore_of_a_member_chooses_between_clusters() {

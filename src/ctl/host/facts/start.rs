@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use crate::config::LoadedConfig;
 use crate::ctl::host::refusal::Refusal;
-use crate::format::Kind;
 use crate::fs::durable;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
+use crate::rows::kind::Kind;
 use crate::service::DryRunResult;
 
 /// The bytes that a step needs in a directory, and those that are free there.

@@ -20,9 +20,9 @@ use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::history::{self, Change, Subject};
 use crate::ctl::host::cluster::survey::RunningCluster;
 use crate::ctl::host::refusal::Refusal;
-use crate::format::limits::MAX_VOTERS;
-use crate::format::wire::api::requests::Role;
-use crate::format::wire::api::responses::Member;
+use crate::model::limits::MAX_VOTERS;
+use crate::protocol::api::requests::Role;
+use crate::protocol::api::responses::Member;
 
 /// How the machine becomes a member.
 pub(super) struct JoinDecision {

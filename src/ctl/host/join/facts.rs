@@ -17,10 +17,10 @@ use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::aside;
-use crate::format::wire::api::requests::Role;
-use crate::format::wire::api::responses::Status;
 use crate::fs::durable;
-use crate::migration::summary::{DataSummary, stored_identity};
+use crate::migration::detect::summary::{DataSummary, stored_identity};
+use crate::protocol::api::requests::Role;
+use crate::protocol::api::responses::Status;
 
 /// What the operator has asked for.
 #[derive(Clone, Copy, Debug, Default)]

@@ -40,8 +40,8 @@ use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::input::path::visible_path;
 use crate::input::words;
-use crate::migration::planner::messages::missing_state::bootstrap_blocker;
-use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
+use crate::migration::detect::messages::missing_state::bootstrap_blocker;
+use crate::store::disk_reserve::MIN_FLOOR_BYTES;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]

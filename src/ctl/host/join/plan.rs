@@ -17,7 +17,7 @@ use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{
     ClusterStep, DataStep, ExpectedCredentials, ExpectedNode, FileStep, UnitStep,
 };
-use crate::format::wire::api::requests::Role;
+use crate::protocol::api::requests::Role;
 
 /// What `--via` needs of a member's plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]

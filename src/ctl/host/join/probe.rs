@@ -16,7 +16,7 @@ use crate::ctl::host::cluster::credentials::{
 };
 use crate::ctl::host::cluster::survey::ClusterSurvey;
 use crate::ctl::host::cluster::{host_of, http_of};
-use crate::format::wire::api::responses::Status;
+use crate::protocol::api::responses::Status;
 
 /// What stands between this machine and the node of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]

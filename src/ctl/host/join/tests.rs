@@ -16,7 +16,7 @@ use crate::ctl::host::plan::step_names::{assert_steps, assert_undone_up_to};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, cluster_file as file};
 use crate::ctl::host::steps::FileStep;
-use crate::format::wire::api::responses::Member;
+use crate::protocol::api::responses::Member;
 
 /// What the third machine holds.
 #[derive(Clone, Copy, Debug)]

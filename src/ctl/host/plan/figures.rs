@@ -10,9 +10,9 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::start::{Space, StartFacts};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::output;
-use crate::format::Kind;
 use crate::fs::names::parent;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
+use crate::rows::kind::Kind;
 
 /// About half of what docs/reference/benchmarks.md has, since a promise that is too short does more harm.
 const BYTES_PER_SECOND: u64 = 300_000_000;

@@ -13,8 +13,8 @@ use crate::ctl::host::read_text;
 use crate::ctl::host::steps::aside::SET_ASIDE;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
+use crate::migration::detect::summary::DataSummary;
 use crate::migration::history::{Record, Verified};
-use crate::migration::summary::DataSummary;
 
 /// Adds the result of a migration in `dir`: keys, verification and backups.
 pub(in crate::ctl::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {

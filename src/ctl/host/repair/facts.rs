@@ -10,18 +10,19 @@ use crate::ctl::host::facts::start::Space;
 use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::data;
 use crate::ctl::host::time_stamp;
-use crate::format::advice::{NodeState, next_step};
-use crate::format::checksum::WRONG_ROWS;
-use crate::format::wire::api::corruption::Scrubbed;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::backup::allocated_bytes;
+use crate::migration::convert::backup::allocated_bytes;
 use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::detect::facts::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
+use crate::migration::detect::messages::corruption;
 use crate::migration::history::RunInfo;
-use crate::migration::planner::facts::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
-use crate::migration::planner::messages::corruption;
+use crate::model::checksum::WRONG_ROWS;
 use crate::os::exit::Exit;
-use crate::raft::{Loss, RebuildError, RepairLog, Salvage};
+use crate::protocol::advice::{NodeState, next_step};
+use crate::protocol::api::corruption::Scrubbed;
+use crate::recovery::repair_log::{RebuildError, RepairLog};
+use crate::recovery::salvage::{Loss, Salvage};
 use crate::telemetry::Chain;
 
 /// A corrupt state machine, and what it can be rebuilt from.

@@ -21,14 +21,14 @@ use super::setup::own_service::OwnService;
 use super::systemd;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
-use crate::migration::planner::messages::corruption::has_legacy_data;
-use crate::migration::summary::DataSummary;
-use crate::raft::Loss;
+use crate::migration::detect::messages::corruption::has_legacy_data;
+use crate::migration::detect::summary::DataSummary;
+use crate::protocol::advice::AFTER_LEGACY_STEP;
+use crate::recovery::salvage::Loss;
 
 /// Options of `aspenctl repair`.
 #[derive(Args, Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct RepairOptions {
 }
 
 pub(crate) fn run(options: &RepairOptions, json: bool) -> Result<bool, CtlError> {
-    crate::fs::sqlite_vfs::install();
+    crate::sqlite::vfs::install();
     if let Some(dir) = &options.data_dir {
         let Some(own) = service_on(dir)? else {
             return repair(&DataDir::new(dir).absolute(), None, options, json);

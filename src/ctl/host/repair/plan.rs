@@ -10,7 +10,8 @@ use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{DataStep, ExpectedNode, UnitStep};
 use crate::ctl::output;
 use crate::fs::names::DataDir;
-use crate::raft::{Loss, Rebuild, Salvage};
+use crate::recovery::rebuild::Rebuild;
+use crate::recovery::salvage::{Loss, Salvage};
 
 /// The text of a plan lists at most so many lost keys, and as many unverified ones.
 const MAX_LISTED: usize = 500;

@@ -18,11 +18,11 @@ use crate::ctl::host::plan::{FactSheet, Plan, summary};
 use crate::ctl::host::repair::service_on;
 use crate::ctl::host::steps::{DataStep, FileStep, UnitStep};
 use crate::ctl::output;
-use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::planner::messages::corruption;
+use crate::migration::detect::messages::corruption;
+use crate::protocol::advice::AFTER_LEGACY_STEP;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
     cluster, and the other members of its present one stop serving.";

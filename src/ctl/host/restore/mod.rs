@@ -39,16 +39,16 @@ use crate::ctl::connection::client::{Client, STATUS, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::explore::{Clusters, explore};
 use crate::ctl::error::CtlError;
-use crate::format::raft_metadata::Membership;
-use crate::format::wire::api::responses::Member;
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::input::standard_stream;
 use crate::migration::convert::preflight::RESERVE_BYTES;
-use crate::migration::planner::messages::commands::restore_in;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::messages::commands::restore_in;
+use crate::migration::detect::summary::DataSummary;
+use crate::model::raft_metadata::Membership;
 use crate::os::exit::Exit;
-use crate::statefile::reader::{FileRole, Source};
+use crate::protocol::api::responses::Member;
 
 /// How long the summary waits for the former members to stop serving.
 const FENCING_TIME: Duration = Duration::from_secs(6);

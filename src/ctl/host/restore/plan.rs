@@ -17,7 +17,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::ctl::output;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
 
 pub(super) struct RestoreFacts {
     pub(super) settings: Sections,

@@ -10,7 +10,7 @@ use crate::config::known_members::KnownMembers;
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::samples;
-use crate::format::Kind;
+use crate::rows::kind::Kind;
 
 fn facts(members: &[u64]) -> RestoreFacts {
     RestoreFacts {

@@ -17,14 +17,14 @@ use crate::ctl::host::service::drop_ins::for_instance;
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::wait::MEMBERS_TIMEOUT;
-use crate::format::Kind;
-use crate::format::entry::{Entry, Payload, Request};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::summary::DataSummary;
 use crate::migration::legacy::limits::{DataShape, limits};
-use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::summary::DataSummary;
-use crate::storage::log;
+use crate::model::entry::{Entry, Payload, Request};
+use crate::raft_log;
+use crate::rows::kind::Kind;
 
 pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
@@ -191,7 +191,7 @@ fn most_pairs_in(path: &Path) -> usize {
         }
     };
     let _ = stored.for_each_entry(0, &mut count);
-    let in_wal = log::entries_in_wal(path, &stored.records, stored.last);
+    let in_wal = raft_log::entries_in_wal(path, &stored.records, stored.last);
     in_wal.into_iter().flatten().for_each(count);
     most
 }

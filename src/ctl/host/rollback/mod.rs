@@ -30,7 +30,7 @@ use crate::ctl::host::systemd::systemctl;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
 use crate::input::path::visible_path;
-use crate::migration::planner::standalone;
+use crate::migration::detect::standalone;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
     runs on each of the others, too. With --via 'ssh {host}', one command does that.";

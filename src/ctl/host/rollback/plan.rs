@@ -22,9 +22,9 @@ use crate::ctl::host::service::{
 };
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::format::Kind;
 use crate::fs::names::{DataDir, parent, with_suffix};
 use crate::migration::legacy::limits::limits;
+use crate::rows::kind::Kind;
 
 pub(super) fn plan(
     facts: &RollbackFacts,

@@ -8,8 +8,8 @@ use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undo
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::host::upgrade_record::KeptUnit;
-use crate::format::Kind;
 use crate::migration::legacy::limits::DataShape;
+use crate::rows::kind::Kind;
 
 /// What an upgrade has left, for either name of the legacy unit.
 const UPGRADED: [&str; 7] = [

@@ -9,8 +9,8 @@ use crate::ctl::host::cluster::{file, history};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::setup::own_service::OwnService;
 use crate::ctl::host::steps::{ExpectedCredentials, FileStep, Step, UnitStep};
-use crate::format::wire::api::responses::Member;
 use crate::fs::durable;
+use crate::protocol::api::responses::Member;
 
 /// The running node on this machine.
 pub(super) struct RotatingMember {

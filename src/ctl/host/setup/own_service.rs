@@ -12,9 +12,9 @@ use crate::ctl::host::service::{PackagedService, drop_ins};
 use crate::ctl::host::steps::{FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::output;
-use crate::format::wire::api::responses::Status;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::protocol::api::responses::Status;
 
 /// A packaged service, which need not have run.
 pub(in crate::ctl::host) struct OwnService {

@@ -21,11 +21,11 @@ use crate::ctl::host::facts::processes::NodeProcess;
 use crate::ctl::host::systemd::systemctl;
 use crate::ctl::host::time_stamp;
 use crate::ctl::output;
-use crate::format::wire::api::responses::Page;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
 use crate::os::exit::Exit;
+use crate::protocol::api::responses::Page;
 
 /// How long a node whose unit does not wait for it may take to open its files and its port.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

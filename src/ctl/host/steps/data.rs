@@ -17,7 +17,7 @@ use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::progress::Control;
-use crate::raft::Rebuild;
+use crate::recovery::rebuild::Rebuild;
 
 /// A change of a data directory.
 #[derive(Debug)]
@@ -209,7 +209,7 @@ fn set_aside(dir: &DataDir, name: &str) -> Result<(), CtlError> {
         return Ok(());
     }
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    let unused = crate::storage::require_unused(&dir.sqlite());
+    let unused = crate::store::require_unused(&dir.sqlite());
     unused.map_err(|error| CtlError::Precondition(error.to_string()))?;
     let work = dir.path().join(SETTING_ASIDE);
     for file in files_in(dir.path(), is_replaced)? {
@@ -245,7 +245,7 @@ fn create(dir: &DataDir) -> Result<(), CtlError> {
 
 fn assign_cluster(dir: &DataDir, node_id: u64, cluster_id: &str) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    Ok(crate::raft::assign_cluster(
+    Ok(crate::recovery::new_cluster::assign_cluster(
         &dir.raft_log(),
         node_id,
         cluster_id,

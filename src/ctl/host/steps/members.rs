@@ -10,7 +10,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::remote::RemoteHosts;
 use crate::ctl::host::wait::for_members;
-use crate::format::wire::api::requests::Role;
+use crate::protocol::api::requests::Role;
 
 /// A request to the cluster, or to the machines of its members.
 #[derive(Debug)]

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use super::{aside, files, legacy_files};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
+use crate::datafile::reader::{FileRole, Source};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::migration::planner::raft_log::stored_log::StoredLog;
-use crate::migration::summary::DataSummary;
-use crate::statefile::reader::{FileRole, Source};
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::summary::DataSummary;
 
 /// How far a stopped member has come.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

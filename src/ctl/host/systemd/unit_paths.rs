@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::UnitFacts;
 use super::unit_file::UnitSettings;
-use crate::format::advice::show_home;
 use crate::fs::durable;
 use crate::os::own_unit::HOMES;
+use crate::protocol::advice::show_home;
 
 /// A start fails if a path in one of these is missing, unless `-` precedes it.
 const NEEDED_BY: [&str; 7] = [

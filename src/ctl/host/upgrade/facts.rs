@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::config::ServiceConfig;
-use super::kept_unit;
 use super::legacy_node::NodeToUpgrade;
-use super::running_node;
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use super::stage::UpgradeStage;
+use super::{kept_unit, running_node};
 use crate::config::launch::Launch;
 use crate::config::translate::is_legacy_variable;
 use crate::ctl::error::CtlError;
@@ -16,16 +15,15 @@ use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs;
 use crate::ctl::host::facts::start::StartFacts;
-use crate::ctl::host::read_text;
-use crate::ctl::host::rollback;
 use crate::ctl::host::service::drop_ins::for_instance;
 use crate::ctl::host::service::{self, LOCAL_UNITS};
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
+use crate::ctl::host::{read_text, rollback};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
 
 /// The packaged units wait for it, and nothing else on the machine may have asked for it yet.
 pub(super) const NETWORK: &str = "network-online.target";

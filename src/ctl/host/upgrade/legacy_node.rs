@@ -16,7 +16,7 @@ use crate::ctl::host::time_stamp;
 use crate::ctl::host::upgrade_record::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeRecord};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
-use crate::migration::planner::standalone;
+use crate::migration::detect::standalone;
 
 /// A record, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {

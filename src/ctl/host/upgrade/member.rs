@@ -14,11 +14,11 @@ use crate::ctl::host::plan::FactSheet;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::steps::{ClusterStep, DataStep, Step};
 use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
-use crate::format::raft_metadata::Membership;
-use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
-use crate::migration::planner::standalone::SourceOverrides;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::standalone::SourceOverrides;
+use crate::migration::detect::summary::DataSummary;
+use crate::model::raft_metadata::Membership;
+use crate::protocol::api::requests::Role;
 
 /// What a member reports to `--via`. One that has no legacy node reports at most its port.
 #[derive(Debug, Default, Serialize, Deserialize)]

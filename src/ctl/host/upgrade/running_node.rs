@@ -12,9 +12,9 @@ use crate::ctl::host::facts::processes::NodeProcess;
 use crate::ctl::host::refusal::Refusal;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::messages::corruption;
-use crate::migration::planner::standalone;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::messages::corruption;
+use crate::migration::detect::standalone;
+use crate::migration::detect::summary::DataSummary;
 use crate::os::exit::Exit;
 
 /// For the reply to a request on the loopback interface.

@@ -7,7 +7,7 @@ use crate::ctl::host::service::{PackagedService, is_packaged_unit};
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::DataDir;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
 
 /// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
 pub(super) fn choose(node: &FoundNode, facts: &HostFacts) -> Result<PackagedService, CtlError> {

@@ -14,11 +14,11 @@ use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undo
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::host::steps::{Step, UnitStep};
 use crate::ctl::host::upgrade_record::KeptUnit;
-use crate::format::Kind;
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::api::requests::Role;
 use crate::fs::durable::system_files::FileOwner;
+use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
+use crate::protocol::api::requests::Role;
+use crate::rows::kind::Kind;
 
 const CONFIG: &str = "/etc/aspen/config.toml";
 const CONFIG_ASIDE: &str = "/etc/aspen/config.toml.before-upgrade";

@@ -18,7 +18,7 @@ use crate::ctl::host::service::backend_choice::text_with_sqlite;
 use crate::ctl::host::steps::{ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::summary::DataSummary;
+use crate::migration::detect::summary::DataSummary;
 
 pub(super) struct RedbNodeFacts {
     pub(super) unit: String,

@@ -4,11 +4,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::format::wire::api::responses::Compacted;
 use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::CompactErrors;
+use crate::protocol::api::responses::Compacted;
 
 /// Rewrites this node's state machine with its live data only, while the node serves. This needs
 /// free space for a copy of that data. The answer comes when it is done; `/status` shows the

@@ -4,12 +4,12 @@ use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 
-use crate::format::wire::api::{requests, responses};
 use crate::http::AppState;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
+use crate::protocol::api::{requests, responses};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.

@@ -13,11 +13,11 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::openapi::{CheckpointErrors, CommonErrors, DigestErrors, StorageErrors};
-use crate::format::wire::api::responses::{Digest, NODE_ID_HEADER, Position};
 use crate::http::AppState;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, input};
-use crate::storage::Checkpoint;
+use crate::protocol::api::responses::{Digest, NODE_ID_HEADER, Position};
+use crate::store::Checkpoint;
 
 /// The node stops.
 #[derive(Serialize, ToSchema)]

@@ -4,11 +4,11 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 
-use crate::format::wire::api::corruption::Scrubbed;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
 use crate::http::routes::openapi::ScrubErrors;
+use crate::protocol::api::corruption::Scrubbed;
 
 /// Reads this node's whole state machine while the node serves, and checks its structure and its
 /// checksum. Then checks what a repair would need: the Raft log, and a backup in the data directory.

@@ -4,13 +4,13 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::format::wire::api::requests;
-use crate::format::wire::api::responses::Leader;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::TransferErrors;
+use crate::protocol::api::requests;
+use crate::protocol::api::responses::Leader;
 
 /// Transfers leadership to another node, and answers when that node is the leader. Writes wait
 /// during the transfer; none is lost.

@@ -4,13 +4,13 @@ use axum::extract::Request;
 use serde::de::DeserializeOwned;
 
 use super::error::LegacyError;
-use crate::format::wire::api::requests;
 use crate::http::AppState;
 use crate::http::messages::build_response::Share;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
 use crate::http::messages::limits::ReceivedBody;
 use crate::http::routes::kv::offload;
+use crate::protocol::api::requests;
 
 /// Receives and parses a body. The caller keeps its share of the memory budget until it is done.
 pub(super) async fn receive<T: DeserializeOwned + Send + 'static>(

@@ -10,9 +10,6 @@ use utoipa::ToSchema;
 
 use super::body::receive;
 use super::error::{InLegacyForm, LegacyError, LegacyFailure};
-use crate::format::entry::Plain;
-use crate::format::limits::{self, InvalidWrite};
-use crate::format::wire::api::requests::CappedList;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::messages::build_response::{self, Share};
@@ -20,6 +17,9 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::routes::kv;
 use crate::http::routes::openapi::{IdempotencyKeyHeader, ReadByBodyErrors, SetPairsErrors};
+use crate::model::entry::Plain;
+use crate::model::limits::{self, InvalidWrite};
+use crate::protocol::api::requests::CappedList;
 use crate::raft::Consistency;
 
 #[derive(Deserialize, ToSchema)]

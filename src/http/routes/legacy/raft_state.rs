@@ -9,10 +9,10 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::error::{InLegacyForm, LegacyError};
-use crate::format::raft_metadata::LogId;
 use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::routes::openapi::CommonErrors;
+use crate::model::raft_metadata::LogId;
 
 /// The position of an entry in the Raft log.
 #[derive(Serialize, ToSchema)]

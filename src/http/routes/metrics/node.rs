@@ -10,10 +10,10 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::format::wire::api::corruption::Integrity;
 use crate::http::routes::watcher_slots;
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
+use crate::protocol::api::corruption::Integrity;
 use crate::raft::RaftStatus;
 use crate::telemetry::counters;
 

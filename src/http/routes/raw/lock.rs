@@ -20,13 +20,13 @@ use serde_json::json;
 
 use super::write::{NewValue, RawWrite, checked};
 use super::{conflict_with, done, write_of};
-use crate::format::entry::{Outcome, Plain};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
 use crate::http::messages::preconditions::EntityTag;
 use crate::http::routes::kv::{mark_if_replayed, read, submit};
+use crate::model::entry::{Outcome, Plain};
 use crate::raft::{AppliedWrite, Consistency, Node};
 
 /// A lock has about 200 bytes. This limit lets the event loop parse it.

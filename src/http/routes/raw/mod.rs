@@ -18,7 +18,6 @@ use super::openapi::{
     ConsistencyParams, DeleteRawErrors, IdempotencyKeyHeader, RawParams, ReadRawErrors,
     WriteRawErrors,
 };
-use crate::format::entry::{Outcome, UnmetCondition};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::messages::build_response::{self, Share};
@@ -26,6 +25,7 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::{self, RawPut};
 use crate::http::messages::limits::ReceivedBody;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
+use crate::model::entry::{Outcome, UnmetCondition};
 use crate::raft::{Consistency, KeyAt};
 
 /// The value of a key, byte for byte.

@@ -19,12 +19,12 @@ use serde_json::json;
 
 use super::write::{NewValue, RawWrite, checked};
 use super::{TaggedValue, receive_value, stored};
-use crate::format::entry::{Outcome, Plain};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
 use crate::http::routes::kv::{mark_if_replayed, offload, read, submit};
+use crate::model::entry::{Outcome, Plain};
 use crate::raft::{AppliedWrite, Consistency, Node};
 
 /// `write` has no conditions.

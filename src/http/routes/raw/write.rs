@@ -19,8 +19,6 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{TaggedValue, precondition_failed};
-use crate::format::entry::{Idempotent, Outcome, Plain, Request, Transaction};
-use crate::format::limits;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
@@ -28,6 +26,8 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
 use crate::http::routes::kv::{read, submit};
+use crate::model::entry::{Idempotent, Outcome, Plain, Request, Transaction};
+use crate::model::limits;
 use crate::raft::{AppliedWrite, Consistency, Node};
 
 /// How long a write makes new attempts while others come first: less than the timeouts of proxies.

@@ -1,9 +1,9 @@
 //! The disk space of a copy, from the lengths of its rows.
 
 use super::{FIXED_REDB_BYTES, Problem};
-use crate::format::Kind;
-use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
-use crate::fs::sqlite_vfs::page_checksum::RESERVED_BYTES;
+use crate::rows::kind::Kind;
+use crate::sqlite::vfs::page_checksum::RESERVED_BYTES;
+use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
 
 /// Bytes of a page of the copy.
 const PAGE: u64 = PAGE_BYTES as u64;

@@ -7,13 +7,13 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 
 use super::*;
-use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
-use crate::format::redb::tables;
-use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
+use crate::datafile::reader::tests::{some_leaves, sorted};
 use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::RunInfo;
 use crate::migration::progress::{Control, NoObserver};
-use crate::statefile::reader::tests::{some_leaves, sorted};
+use crate::model::idempotency::{IdempotencyRecord, RecordedOutcome};
+use crate::redb::tables;
+use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
 
 fn to_sqlite(target: &Path, extra_bytes: u64) -> PlannedWrites<'_> {
     PlannedWrites {
@@ -239,7 +239,7 @@ proptest! {
             false => write_source!(redb, &path, rows),
         }
         let source = Source::open(&path, Arc::default()).unwrap();
-        let snapshot = crate::statefile::writer::legacy_snapshot::measure(&source).unwrap();
+        let snapshot = crate::redb::build::legacy_snapshot::measure(&source).unwrap();
         let extra_bytes = if for_legacy { 4 * snapshot } else { 0 };
         let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes, files_to_retire: &[] };
         let measured = measure(&source, planned).unwrap().0 - RESERVE_BYTES;

@@ -2,7 +2,7 @@
 //!
 //! 1. No other member may have other rows that it takes for intact, or be able to get such rows.
 //! 2. A scrub gives the rows a new checksum, and marks the state machine with its position
-//!    ([`ACCEPTED_AT`](crate::format::raft_metadata::ACCEPTED_AT)).
+//!    ([`ACCEPTED_AT`](crate::model::raft_metadata::ACCEPTED_AT)).
 //! 3. The other members, which are corrupt, repair themselves from this one, and so get the mark.
 //! 4. Each member that has the mark purges its log up to it. A later member then gets a snapshot, and
 //!    not the entries, which lead to the former rows.
@@ -13,12 +13,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::members::other_members;
-use super::repair_snapshot::{self, FetchError};
-use crate::format::log_records::{ACCEPTED, stored_index};
+use crate::model::log_records::{ACCEPTED, stored_index};
 use crate::os::blocking_pool::blocking;
 use crate::raft::context::Context;
-use crate::raft::store::outgoing_snapshots::SnapshotFiles;
-use crate::raft::tasks::log_compaction::{self, PURGE_TIMEOUT};
+use crate::raft::snapshot::fetch::{self, FetchError};
+use crate::raft::snapshot::outgoing::SnapshotFiles;
+use crate::raft::storage::log_compaction::{self, PURGE_TIMEOUT};
 
 /// How long the operator's request waits for steps 3 and 4. They go on afterwards.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,8 +29,7 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
     let purged = context.log.bounds().last_purged.map(|it| it.index);
     for member in other_members(context).unwrap_or_default() {
         let id = member.id;
-        match repair_snapshot::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await
-        {
+        match fetch::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
             Err(FetchError::Corrupt) => {}
             // It waits for a snapshot.
             Err(FetchError::Behind) if purged.is_some() => {}
@@ -63,8 +62,7 @@ pub(crate) async fn wait_for_members(context: &Context) {
         }
         for member in other_members(context).unwrap_or_default() {
             // No member has applied that much, so none makes a copy.
-            let fetch =
-                || repair_snapshot::fetch(&context.peers, member.id, &member.address, u64::MAX);
+            let fetch = || fetch::fetch(&context.peers, member.id, &member.address, u64::MAX);
             while matches!(fetch().await, Err(FetchError::Corrupt)) {
                 sleep(SPREAD_POLL).await;
             }

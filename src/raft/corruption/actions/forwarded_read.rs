@@ -15,15 +15,15 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::members::other_members;
-use crate::format::wire::peer::{decode, encode};
 use crate::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
-use crate::raft::client::LeaderClient;
+use crate::protocol::peer::{decode, encode};
 use crate::raft::context::Context;
-use crate::raft::network::snapshot::{internal_error, next_message};
 use crate::raft::network::{CONNECT_TIME, grpc};
 use crate::raft::requests::Consistency;
+use crate::raft::router::LeaderClient;
+use crate::raft::snapshot::receive::{internal_error, next_message};
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
-use crate::storage::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
+use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
 /// After this time without a response, the next member is asked too: the first may be down.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);

@@ -15,5 +15,4 @@ pub(crate) mod accept;
 pub(crate) mod forwarded_read;
 mod members;
 pub(crate) mod repair;
-pub(crate) mod repair_snapshot;
 pub(crate) mod scrub;

@@ -28,14 +28,14 @@ use tokio::time::{Instant, sleep};
 
 use super::accept;
 use super::members::{OtherMember, other_members};
-use super::repair_snapshot::{self, FetchError};
-use crate::format::raft_metadata::LogId;
-use crate::format::wire::api::corruption::Repair;
+use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::{OPERATORS, blocking};
+use crate::protocol::api::corruption::Repair;
 use crate::raft::context::Context;
-use crate::raft::store::outgoing_snapshots::SnapshotFiles;
-use crate::raft::store::state_machine::Offered;
-use crate::storage::{self, Follower, StorageError, disk_reserve};
+use crate::raft::snapshot::fetch::{self, FetchError};
+use crate::raft::snapshot::outgoing::SnapshotFiles;
+use crate::raft::storage::state_machine::Offered;
+use crate::store::{self, Follower, StorageError, disk_reserve};
 use crate::telemetry::Chain;
 
 /// After so many copies within [`COPIES_PERIOD`], the fault is in the machine.
@@ -146,7 +146,7 @@ impl Repairer {
             }
             let repaired = self.repair_from(member, turn.path()).await;
             // What is left has a temporary name, which the next start removes.
-            let _ = blocking(move || storage::discard_snapshot(turn.path())).await;
+            let _ = blocking(move || store::discard_snapshot(turn.path())).await;
             match repaired {
                 Ok(()) => return,
                 Err(FetchError::Corrupt) => {}
@@ -201,13 +201,13 @@ impl Repairer {
         let own = self.context.state_machine.applied().last_applied;
         let at_least = own.map_or(0, |last| last.index);
         let peers = &self.context.peers;
-        let copy = repair_snapshot::fetch(peers, member.id, &member.address, at_least).await?;
+        let copy = fetch::fetch(peers, member.id, &member.address, at_least).await?;
         self.needed_bytes = copy.length;
-        repair_snapshot::receive(copy, path).await?;
+        fetch::receive(copy, path).await?;
         self.needed_bytes = 0;
         self.fetched_at.push_back(Instant::now());
         let copy = path.to_owned();
-        let copy = blocking(move || storage::inspect_snapshot(&copy)).await;
+        let copy = blocking(move || store::inspect_snapshot(&copy)).await;
         let last = copy.map_err(failed)?.map_err(failed)?.last_applied;
         if last < own {
             return Err("its copy is too old".to_owned().into());

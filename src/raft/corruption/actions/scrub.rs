@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::format::wire::api::corruption::Repair;
 use crate::os::blocking_pool::OPERATORS;
+use crate::protocol::api::corruption::Repair;
+use crate::raft::corruption::periodic_comparison::FIRST_DELAY;
 use crate::raft::error::report_storage_failure;
-use crate::raft::store::digest_at_index::Digests;
-use crate::raft::tasks::periodic_comparison::FIRST_DELAY;
+use crate::raft::storage::digest_at_index::Digests;
 use crate::telemetry::storage_failure::Operation;
 
 /// How often the node looks whether a scrub is due. A snapshot from an older release, for example,

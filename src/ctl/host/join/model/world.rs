@@ -21,9 +21,9 @@ use crate::ctl::host::plan::Plan;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples;
 use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
-use crate::format::wire::api::requests::Role;
-use crate::format::wire::api::responses::{Member, Status};
-use crate::format::wire::member_settings::{
+use crate::protocol::api::requests::Role;
+use crate::protocol::api::responses::{Member, Status};
+use crate::protocol::member_settings::{
     ApiProtection, TokenDigest, TokenFingerprints, roles_with_other_tokens,
 };
 

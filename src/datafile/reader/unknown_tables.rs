@@ -1,0 +1,97 @@
+//! Refuses a source that has data which a copy would leave behind.
+
+use super::{Reader, Source};
+use crate::redb::tables;
+use crate::rows::read_error::SourceError;
+
+/// What a redb file holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileRole {
+    /// Keys, values and their metadata.
+    StateMachine,
+    /// The Raft log.
+    RaftLog,
+}
+
+impl FileRole {
+    fn name(self) -> &'static str {
+        match self {
+            Self::StateMachine => "state machine",
+            Self::RaftLog => "Raft log",
+        }
+    }
+
+    /// The tables that the file must have. redb's repair can turn a corrupt file into an empty
+    /// database, which must not be accepted.
+    fn required_tables(self) -> [&'static str; 2] {
+        match self {
+            Self::StateMachine => [tables::KV, tables::META],
+            Self::RaftLog => [tables::RAFT_LOG, tables::RAFT_META],
+        }
+    }
+
+    /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
+    fn may_have_rows(self, table: &str) -> bool {
+        let optional = match self {
+            Self::StateMachine => [
+                tables::IDEMPOTENCY,
+                tables::IDEMPOTENCY_KEYS,
+                tables::EXPIRY,
+            ]
+            .as_slice(),
+            Self::RaftLog => &[],
+        };
+        self.required_tables().contains(&table)
+            || table == tables::SNAPSHOTS
+            || optional.contains(&table)
+    }
+}
+
+impl Source {
+    /// Fails if a redb file lacks a table of `role`, or has rows that a copy would lose. A SQLite
+    /// file always passes.
+    pub(super) fn require_role(&self, role: FileRole) -> Result<(), SourceError> {
+        let Reader::Redb(reader) = &self.reader else {
+            return Ok(());
+        };
+        let found = reader.tables().map_err(|error| self.corrupt(error))?;
+        let wrong_content = |why| {
+            Err(SourceError::WrongContent {
+                path: self.path.clone(),
+                wanted: role.name(),
+                why,
+            })
+        };
+        for needed in role.required_tables() {
+            if !found.iter().any(|table| table.name == needed) {
+                let names: Vec<_> = found.iter().map(|table| table.name.as_str()).collect();
+                return wrong_content(format!(
+                    "it has no table {needed} (it has: {})",
+                    names.join(", ")
+                ));
+            }
+        }
+        match found
+            .iter()
+            .find(|t| t.rows > 0 && !role.may_have_rows(&t.name))
+        {
+            Some(table) => wrong_content(format!(
+                "its table {} has {} {} that a migration would leave behind",
+                table.name,
+                table.rows,
+                if table.rows == 1 { "row" } else { "rows" }
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// How many rows a redb file's table has; 0 if there is no such table, and for a SQLite file.
+    pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
+        let tables = match &self.reader {
+            Reader::Redb(reader) => reader.tables().map_err(|error| self.corrupt(error))?,
+            Reader::Sqlite(_) => Vec::new(),
+        };
+        let table = tables.iter().find(|table| table.name == name);
+        Ok(table.map_or(0, |table| table.rows))
+    }
+}

@@ -1,0 +1,5 @@
+//! HEADER
+
+pub(crate) mod for_legacy;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+//! Finds corruption in the header and the records of a state machine, on which a start acts before
+//! any scrub.
+//!
+//! A corrupt record may still decode, and only all rows together have a checksum. So the Raft log
+//! serves as a witness, and all rows are read only if it contradicts a record. That has harmless
+//! causes, too: the checksum decides.
+
+use std::os::unix::fs::FileExt as _;
+
+use crate::datafile::reader::{FileRole, Source};
+use crate::migration::detect::raft_log::log_consistency::LogAndState;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::model::checksum::{CHECKSUM, Checksum, RowSum};
+use crate::model::log_records::COMMITTED_MEMBERSHIP;
+use crate::model::raft_metadata::{self, LogId};
+use crate::redb::header::Header;
+use crate::rows::kind::Kind;
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
+use crate::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
+
+/// Fails if `state` can be read, but no node could run on it. This needs no checksum.
+pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
+    if state.identity().kind == Kind::Sqlite {
+        require_write_version(state)?;
+    } else {
+        require_redb_header(state)?;
+    }
+    require_all_voters(state, metadata)
+}
+
+/// SQLite reads a file whatever this byte of its header says.
+fn require_write_version(state: &Source) -> Result<(), SourceError> {
+    let mut header = [0; WRITE_VERSION_AT + 1];
+    let read = state.file().read_exact_at(&mut header, 0);
+    read.map_err(SourceError::read(state.path()))?;
+    match header[WRITE_VERSION_AT] {
+        ROLLBACK_MODE | WAL_MODE => Ok(()),
+        other => {
+            let defect = format!("its header has the unknown write version {other}");
+            Err(SourceError::wrong_rows(state.path(), defect))
+        }
+    }
+}
+
+/// Aspen's own reader of redb files needs less of the header than redb does.
+fn require_redb_header(state: &Source) -> Result<(), SourceError> {
+    let header = Header::read(state.file()).and_then(|header| {
+        header.check_slot_versions()?;
+        Ok(header)
+    });
+    let header = header.map_err(SourceError::header(state.path()))?;
+    if header.counts_pages() {
+        return Ok(());
+    }
+    Err(SourceError::wrong_rows(
+        state.path(),
+        "its header counts no page",
+    ))
+}
+
+fn require_all_voters(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
+    let Some(stored) = &metadata.membership else {
+        return Ok(());
+    };
+    let members = &stored.membership;
+    let mut voters = members.configs.iter().flatten();
+    match voters.find(|id| !members.nodes.contains_key(id)) {
+        Some(id) => {
+            let defect = format!("its list of members lacks the voter {id}");
+            Err(SourceError::wrong_rows(state.path(), defect))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether `log` knows of another membership or cluster than the state machine with this `metadata`.
+pub(super) fn is_contradicted(metadata: &Metadata, log: &StoredLog, fit: &LogAndState) -> bool {
+    let Some(applied) = metadata.last_applied else {
+        return false;
+    };
+    let Some(membership) = &metadata.membership else {
+        return true;
+    };
+    let committed = log.records.get(COMMITTED_MEMBERSHIP);
+    let committed = committed.and_then(|record| raft_metadata::membership(record).ok());
+    let has_other_members = committed.is_some_and(|committed| {
+        let is_applied = committed.log_id.is_some_and(|id| id.index <= applied.index);
+        is_applied && committed != *membership
+    });
+    has_other_members || fit.cluster_mismatch().is_some()
+}
+
+/// The entry at which the checksum was stored, if the state machine names another as its last, and
+/// cannot go on from that.
+pub(super) fn disputed_position(metadata: &Metadata, fit: &LogAndState) -> Option<LogId> {
+    let position = Checksum::position_in(metadata.records.get(CHECKSUM)?)?;
+    let cannot_go_on =
+        fit.applied.is_none() || fit.position_mismatch().is_some() || fit.differing_entry.is_some();
+    (cannot_go_on && fit.applied != Some(position)).then_some(position)
+}
+
+/// Fails if the rows are still those of `position`. If they are not, a program that keeps no checksum
+/// has applied more entries, and a repair would undo them.
+pub(super) fn require_rows_changed_since(
+    state: &Source,
+    position: LogId,
+) -> Result<(), SourceError> {
+    let metadata = state.metadata()?;
+    let mut rows = sum_of_pairs(state)?;
+    state.scan_idempotency(&mut |index, key, record| {
+        rows += RowSum::idempotent(index, key, record);
+        Ok(())
+    })?;
+    let found = Checksum::whole(Some(position), metadata.sum_with(rows));
+    if metadata.records.get(CHECKSUM) != Some(&found.encode()) {
+        return Ok(());
+    }
+    let defect = format!("its last applied entry has changed from {position}");
+    Err(SourceError::wrong_rows(state.path(), defect))
+}
+
+/// Reads all rows, and compares them with their checksum.
+pub(super) fn ensure_intact_rows(state: &mut Source) -> Result<(), SourceError> {
+    if state.identity().kind == Kind::Sqlite {
+        return state.check_integrity(FileRole::StateMachine);
+    }
+    state.require_checksum(sum_of_pairs(state)?).map(drop)
+}
+
+fn sum_of_pairs(state: &Source) -> Result<RowSum, SourceError> {
+    let mut sum = RowSum::default();
+    state.scan(&mut |key, value| {
+        sum += RowSum::pair(key, value);
+        Ok(())
+    })?;
+    Ok(sum)
+}

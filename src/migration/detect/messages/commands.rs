@@ -1,0 +1,71 @@
+//! The commands in the messages. None removes data. The shell is only for the files of a migration, on
+//! which no command of `aspenctl` works.
+
+use std::path::{Path, PathBuf};
+
+use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
+use crate::input::address::is_address;
+use crate::migration::detect::request::ConfiguredNode;
+use crate::migration::detect::start_problem::NodeFiles;
+
+/// The command that begins a new cluster with a node's own state machine.
+pub(crate) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
+    let state = std::path::absolute(&files.state).unwrap_or_else(|_| files.state.clone());
+    restore_in(
+        durable::parent(&files.log),
+        &state,
+        node.id,
+        peer_of(node).as_deref(),
+    )
+}
+
+/// The command that replaces the files in `dir` by a new cluster with the state machine `from`.
+pub(crate) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
+    let dir = DataDir::new(dir).absolute();
+    let [from, dir] = [from, dir.path()].map(shell_quote::path);
+    let command =
+        format!("aspenctl restore --from {from} --replace --data-dir {dir} --node-id {id}");
+    match peer.filter(|peer| is_address(peer)) {
+        Some(peer) => format!("{command} --peer {}", shell_quote::word(peer)),
+        None => command,
+    }
+}
+
+/// The address at which peers reach `node`, if known. The listen address may be a wildcard.
+pub(super) fn peer_of(node: &ConfiguredNode) -> Option<String> {
+    let configured = node.members.get(&node.id).cloned();
+    let mut known = configured.into_iter().chain([node.peer_listen.to_string()]);
+    known.find(|address| is_address(address))
+}
+
+/// The commands that move the files of the legacy node in `dir` into a new directory.
+pub(super) fn set_node_aside(dir: &Path) -> String {
+    let dir = DataDir::new(dir).absolute();
+    let mut own = durable::list(dir.path()).unwrap_or_default();
+    own.retain(|name| {
+        name == names::LEGACY_METADATA || names::is_data_file(&name.to_string_lossy())
+    });
+    own.sort();
+    let files = Vec::from_iter(own.iter().map(|name| dir.path().join(name)));
+    set_files_aside(dir.path(), &files)
+}
+
+/// The commands that move `database` into a new directory. Its write-ahead log goes with it: SQLite
+/// would replay that into the next database of that name.
+pub(super) fn set_database_aside(database: &Path) -> String {
+    let to = new_directory(durable::parent(database));
+    format!("mkdir {to} && mv {}* {to}", shell_quote::path(database))
+}
+
+/// The commands that move those of `files` that exist from `dir` into a new directory.
+pub(super) fn set_files_aside(dir: &Path, files: &[PathBuf]) -> String {
+    let to = new_directory(dir);
+    let existing = files.iter().filter(|file| durable::exists(file));
+    let words: Vec<_> = existing.map(|file| shell_quote::path(file)).collect();
+    format!("mkdir {to} && mv {} {to}", words.join(" "))
+}
+
+fn new_directory(within: &Path) -> String {
+    shell_quote::path(&durable::unused_name(within.join("set-aside")))
+}

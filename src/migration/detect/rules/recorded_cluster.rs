@@ -1,0 +1,84 @@
+//! Whether the data is that of the cluster in the node's record. Nothing here touches a file.
+//!
+//! | the data directory has | a start |
+//! |---|---|
+//! | no cluster yet | needs `start-empty`, unless the node only waits for a leader |
+//! | what `restore`, `new-cluster` or `join` has just prepared | changes the record |
+//! | anything else, while the recorded disk is not mounted | is refused |
+//! | the recorded cluster | goes ahead |
+//! | legacy data, as after a rollback | changes the record |
+//! | a former cluster of this node, whose files were put back | changes the record |
+//! | a cluster that has added this node, with `cluster.join` | changes the record |
+//! | another cluster | is refused |
+//!
+//! A command's consent is read from the data that it leaves. So the commands need not find the record,
+//! which they could not do for every unit or container.
+
+use crate::config::cluster_record::ClusterRecord;
+use crate::migration::detect::facts::DirectoryFacts;
+use crate::migration::detect::facts::contents::FileContents;
+use crate::migration::detect::request::ConfiguredNode;
+use crate::migration::detect::start_problem::{ForeignData, StartProblem};
+
+/// Returns the new record, if it has to change.
+pub(super) fn check(
+    directory: &DirectoryFacts,
+    contents: &FileContents,
+    node: &ConfiguredNode,
+) -> Result<Option<ClusterRecord>, StartProblem> {
+    let Some(record) = &directory.record else {
+        return Ok(None);
+    };
+    let identity = contents.identity();
+    let applied = contents.state.last_applied;
+    let agreed = identity
+        .filter(|it| !it.provisional)
+        .map(|it| it.cluster_id.clone());
+    let found = agreed.or(contents.state.cluster.clone());
+    let refusal = || {
+        Err(StartProblem::ForeignData(Box::new(ForeignData {
+            record: record.clone(),
+            found: found.clone(),
+            is_new: contents.is_new(),
+            missing_mount: directory.missing_mount.clone(),
+        })))
+    };
+    let is_mounted = directory.missing_mount.is_none();
+    if contents.is_new() {
+        if directory.has_start_empty {
+            let mut emptied = record.clone().in_cluster(None);
+            emptied.has_data = false;
+            return Ok(Some(emptied));
+        }
+        // The files of a legacy node that never had a cluster are empty, and may stay so for good.
+        let may_be_empty = if directory.is_legacy {
+            is_mounted
+        } else {
+            node.join || node.members.len() > 1
+        };
+        return if may_be_empty || !record.has_data {
+            Ok(None)
+        } else {
+            refusal()
+        };
+    }
+
+    let has_history = contents.log.as_ref().is_some_and(|log| log.has_history);
+    let is_prepared = identity.is_some_and(|identity| {
+        let is_founded = identity.since > applied.map(|id| id.index);
+        is_founded || !identity.provisional && !has_history && applied.is_none()
+    });
+    let is_own = match (&found, &record.cluster_id) {
+        (_, None) => true,
+        (Some(found), Some(recorded)) => {
+            let was_added = node.join && contents.applied_members().nodes.len() > 1;
+            found == recorded || record.former.contains(found) || was_added
+        }
+        // Legacy data has no ID. A node that has begun to form a new cluster has none either.
+        (None, Some(_)) => identity.is_none() || applied.is_some() || directory.is_legacy,
+    };
+    if !(is_prepared || is_own && is_mounted) {
+        return refusal();
+    }
+    Ok((found != record.cluster_id).then(|| record.clone().in_cluster(found)))
+}

@@ -1,0 +1,207 @@
+//! Every reason for which a start is refused, with its exit code. `messages` has the text for the operator.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use super::decide::inspect::Inventory;
+use super::decide::table::StartRefusal;
+use super::facts::host_evidence::HostEvidence;
+use super::facts::prior_data::PriorData;
+use super::raft_log::stored_log::InvalidLogState;
+use crate::config::cluster_record::ClusterRecord;
+use crate::config::legacy::NamedFile;
+use crate::config::values::Backend;
+use crate::migration::MigrationError;
+use crate::model::raft_metadata::LogId;
+use crate::os::exit::Exit;
+
+/// Why a node does not start.
+#[derive(Debug)]
+pub(crate) enum StartProblem {
+    /// A file is unreadable or corrupt, or a step has failed or would fail.
+    Failed(MigrationError),
+    /// The same for a part of the Raft log that a later module reads. The text has its advice.
+    LogFailed { exit: Exit, text: String },
+    /// This user may not write to these files of the node, or to their directory.
+    Unwritable {
+        paths: Vec<PathBuf>,
+        /// The SQLite state machine, if there is one.
+        database: Option<PathBuf>,
+    },
+
+    // Which files hold the data.
+    /// A row of the decision table.
+    Files(StartRefusal, Box<Inventory>),
+    /// The same for SQLite in `state-machine.redb`. These files have the names that it should get.
+    MisnamedDatabase(StartRefusal, Vec<PathBuf>),
+    /// A legacy setting puts a file outside the data directory.
+    FileElsewhere(NamedFile),
+    /// A legacy node has run here, and this one of its two files is missing.
+    LegacyFileMissing(PathBuf),
+    /// A legacy node has run here, and both of its files are missing.
+    LegacyFilesMissing { state: PathBuf },
+    /// There is no data here, but there are signs of it.
+    DataElsewhere {
+        state: PathBuf,
+        prior_data: PriorData,
+        host: Box<HostEvidence>,
+    },
+    /// The data is not what the node's record describes.
+    ForeignData(Box<ForeignData>),
+    /// The state machine is missing, and its log does not begin with the first entry.
+    StateMissing { state: PathBuf, purged: LogId },
+    /// The log with the writes of an unfinished live migration is missing beside this file.
+    LiveLogMissing { state: PathBuf },
+    /// A legacy log has replaced that log.
+    LiveLogReplaced,
+
+    // Whether the log belongs to the state machine.
+    /// The two do not fit.
+    LogMismatch(LogMismatch, NodeFiles),
+    /// The last commit of this file is torn or corrupt, and the commit before it may lack a write.
+    LastCommitNeeded(PathBuf),
+    /// A member has lost its log, and with it its votes.
+    LogMissing { members: Vec<u64>, files: NodeFiles },
+    /// The legacy release has lost writes or the vote of a member. Peers are to reach it at `peer`.
+    SetBack {
+        invalid_state: InvalidLogState,
+        peer: Option<String>,
+        files: Box<NodeFiles>,
+    },
+
+    // Whether the settings belong to the data.
+    /// Aspen has recorded another node's id in the log.
+    OtherNode {
+        recorded: u64,
+        cluster_id: String,
+        log: PathBuf,
+    },
+    /// The legacy node had the id `own`. The configured one comes from `origin`.
+    OtherLegacyId { own: u64, origin: String },
+    /// The stored members do not include the configured id.
+    NoMember { members: Vec<u64>, log: PathBuf },
+    /// The same, although the legacy node had that id.
+    Removed { members: Vec<u64> },
+    /// A cluster is to be formed, and its members do not include this node.
+    NotInitial,
+    /// A cluster is to be formed of more than [`MAX_VOTERS`](crate::model::limits::MAX_VOTERS).
+    TooManyInitial,
+    /// The node would form a cluster alone, although this legacy setting names other nodes.
+    NoDiscovery(String),
+    /// The other members could not reach this one at its stored address.
+    NoPeerAddresses(Box<PeerAdvice>),
+}
+
+/// A data directory that contradicts the node's record.
+#[derive(Debug)]
+pub(crate) struct ForeignData {
+    pub(crate) record: ClusterRecord,
+    /// The cluster in the directory.
+    pub(crate) found: Option<String>,
+    /// Whether no node has had a cluster in the directory.
+    pub(crate) is_new: bool,
+    pub(crate) missing_mount: Option<PathBuf>,
+}
+
+/// How a log and a state machine differ.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LogMismatch {
+    /// The log lacks entries between its purged position and its first entry.
+    LogBeginsLate { first: u64, expected: u64 },
+    /// The state machine holds nothing, and the log was purged.
+    StateEmpty { purged: LogId },
+    /// The state machine has applied entries that the log lacks.
+    LogEndsEarly { applied: LogId, last: Option<LogId> },
+    /// The log has another entry at the last applied index.
+    OtherEntry { applied: LogId, in_log: LogId },
+    /// Entries that are not applied were purged.
+    StateTooOld {
+        applied: Option<LogId>,
+        purged: LogId,
+    },
+    /// The state machine does not hold what `entry` wrote.
+    OtherValues { applied: LogId, entry: LogId },
+    /// The state machine is of the cluster `found`, as a backup may be.
+    OtherCluster { found: String, recorded: String },
+}
+
+/// The two files of a node, for the commands in a message.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeFiles {
+    /// The backend of `state`, which a migration may yet change.
+    pub(crate) backend: Backend,
+    pub(crate) state: PathBuf,
+    pub(crate) log: PathBuf,
+}
+
+/// The addresses with which the members could reach each other.
+#[derive(Debug)]
+pub(crate) struct PeerAdvice {
+    /// The stored text for this node.
+    pub(crate) stored: String,
+    /// The peer address for this node.
+    pub(crate) own: String,
+    pub(crate) listen: SocketAddr,
+    pub(crate) members: BTreeMap<u64, SuggestedAddresses>,
+    pub(crate) needs_secret: bool,
+    /// Whether `cluster.initial_members` lists other nodes, but not this one.
+    pub(crate) is_left_out: bool,
+    /// The configuration file; `None` if the settings are variables.
+    pub(crate) file: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+pub(crate) struct SuggestedAddresses {
+    pub(crate) peer: String,
+    pub(crate) http: String,
+}
+
+impl StartProblem {
+    pub(crate) fn exit(&self) -> Exit {
+        match self {
+            Self::Failed(error) => error.exit(),
+            Self::LogFailed { exit, .. } => *exit,
+            Self::Unwritable { .. } => Exit::Permission,
+            Self::Files(refusal, _) | Self::MisnamedDatabase(refusal, _) => refusal.exit(),
+            Self::LegacyFileMissing(_)
+            | Self::LegacyFilesMissing { .. }
+            | Self::DataElsewhere { .. }
+            | Self::ForeignData(_)
+            | Self::StateMissing { .. }
+            | Self::LiveLogMissing { .. }
+            | Self::LiveLogReplaced
+            | Self::LogMismatch(..)
+            | Self::LastCommitNeeded(_)
+            | Self::LogMissing { .. }
+            | Self::SetBack { .. } => Exit::Data,
+            Self::FileElsewhere(_)
+            | Self::OtherNode { .. }
+            | Self::OtherLegacyId { .. }
+            | Self::NoMember { .. }
+            | Self::Removed { .. }
+            | Self::NotInitial
+            | Self::TooManyInitial
+            | Self::NoDiscovery(_)
+            | Self::NoPeerAddresses(_) => Exit::Config,
+        }
+    }
+
+    /// Whether a read has failed in a way that a concurrent writer can cause.
+    pub(crate) fn may_come_from_a_writer(&self) -> bool {
+        match self {
+            Self::Failed(MigrationError::Refused(_) | MigrationError::Preflight(_)) => false,
+            Self::Failed(error) => {
+                let is_later_legacy = error.source_error().is_some_and(|it| it.is_later_legacy());
+                !is_later_legacy && error.exit() != Exit::Permission
+            }
+            _ => false,
+        }
+    }
+}
+
+impl<E: Into<MigrationError>> From<E> for StartProblem {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}

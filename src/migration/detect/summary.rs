@@ -1,0 +1,142 @@
+//! What a data directory holds, for a plan that an operator reads. Its node may be running.
+
+use std::path::PathBuf;
+
+use super::raft_log::stored_log::StoredLog;
+use super::standalone;
+use crate::datafile::reader::{FileRole, Source};
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::migration::MigrationError;
+use crate::migration::convert::preflight::{self, PlannedWrites};
+use crate::model::log_records::{IDENTITY, NodeIdentity};
+use crate::model::raft_metadata::{LogId, Membership};
+use crate::os::exit::Exit;
+use crate::redb::build::legacy_snapshot;
+use crate::rows::kind::Kind;
+
+/// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
+const ATTEMPTS: usize = 5;
+
+/// The node and the cluster that the Raft log in `dir` belongs to. After a restore or `new-cluster`, the
+/// state machine names the former cluster until the node has started.
+pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
+    let log = StoredLog::peek(&dir.raft_log()).ok()?;
+    let identity: NodeIdentity = serde_json::from_slice(log.records.get(IDENTITY)?).ok()?;
+    (!identity.provisional).then_some(identity)
+}
+
+/// The figures of a state machine and its Raft log.
+#[derive(Clone, Debug)]
+pub(crate) struct DataSummary {
+    pub(crate) state: PathBuf,
+    pub(crate) log: PathBuf,
+    /// By the content of `state`, whatever its name.
+    pub(crate) backend: Kind,
+    pub(crate) keys: u64,
+    /// The lengths of both files.
+    pub(crate) bytes: u64,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) membership: Membership,
+}
+
+impl DataSummary {
+    /// Reads a few records. `None` if a start would find no state machine, or could not choose one.
+    pub(crate) fn read(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
+        let mut read = Self::read_once(dir);
+        for _ in 1..ATTEMPTS {
+            read = read.or_else(|_| Self::read_once(dir));
+        }
+        read
+    }
+
+    fn read_once(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
+        let Some((state, log)) = standalone::state_and_log(dir) else {
+            return Ok(None);
+        };
+        let source = Source::peek(&state, FileRole::StateMachine)?;
+        let metadata = source.metadata_without_ttls()?;
+        let membership = if durable::exists(&log) {
+            StoredLog::peek(&log)?.membership(&metadata)?
+        } else {
+            metadata.membership.clone().unwrap_or_default().membership
+        };
+        let log_bytes = durable::metadata(&log).map_or(0, |it| it.len());
+        Ok(Some(Self {
+            backend: source.identity().kind,
+            keys: source.rows()?,
+            bytes: source.identity().length + log_bytes,
+            applied: metadata.last_applied,
+            cluster_id: metadata.cluster,
+            membership,
+            state,
+            log,
+        }))
+    }
+
+    /// `None` if `id` is no member.
+    pub(crate) fn is_voter(&self, id: u64) -> Option<bool> {
+        self.membership.nodes.get(&id)?;
+        Some(
+            self.membership
+                .configs
+                .iter()
+                .any(|voters| voters.contains(&id)),
+        )
+    }
+
+    /// The free bytes that a copy in SQLite needs. Reads all rows. If a writer disturbs that, the
+    /// result is an estimate: the length of the state machine.
+    pub(crate) fn bytes_for_copy(&self) -> u64 {
+        let planned = PlannedWrites {
+            target: &self.state,
+            kind: Kind::Sqlite,
+            backup: None,
+            extra_bytes: 0,
+            files_to_retire: &[],
+        };
+        let measured = self
+            .open()
+            .and_then(|source| preflight::measure(&source, planned).ok());
+        match measured {
+            Some((bytes, _)) => bytes,
+            None => self.state_length() + preflight::RESERVE_BYTES,
+        }
+    }
+
+    /// The length of the snapshot that a legacy node makes of these rows; measured or estimated as
+    /// in [`Self::bytes_for_copy`].
+    pub(crate) fn legacy_snapshot_bytes(&self) -> u64 {
+        let measured = self
+            .open()
+            .and_then(|source| legacy_snapshot::measure(&source).ok());
+        measured.unwrap_or_else(|| self.state_length())
+    }
+
+    /// Verifies all checksums of a redb state machine. A write meanwhile can look like corruption, so a
+    /// failure counts only if the file has not changed.
+    pub(crate) fn corruption(&self) -> Option<MigrationError> {
+        if self.backend != Kind::Redb {
+            return None;
+        }
+        let modified = || {
+            durable::metadata(&self.state)
+                .and_then(|file| file.modified())
+                .ok()
+        };
+        let check = || self.open()?.check_integrity(FileRole::StateMachine).err();
+        let before = modified();
+        // Times of files are coarse, so a short check can miss a write. It is repeated.
+        let error = check().and_then(|_| check())?;
+        (error.exit() == Exit::Data && modified() == before).then(|| error.into())
+    }
+
+    fn open(&self) -> Option<Source> {
+        Source::peek(&self.state, FileRole::StateMachine).ok()
+    }
+
+    fn state_length(&self) -> u64 {
+        durable::metadata(&self.state).map_or(0, |it| it.len())
+    }
+}

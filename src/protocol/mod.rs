@@ -1,0 +1,9 @@
+//! What travels over a network: the messages between nodes, and the bodies of the HTTP API.
+//! It uses the records at the top of `format`, and no file format.
+
+pub(crate) mod advice;
+pub(crate) mod api;
+pub(crate) mod member_settings;
+pub mod peer;
+pub(crate) mod report;
+pub mod write_result;

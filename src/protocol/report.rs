@@ -1,0 +1,77 @@
+//! What a member tells another of its progress, so that they can decide which of them leads.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// What a disk has room for. Ordered from worst to best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Room {
+    /// Nothing. A node that is about to stop reports this, too.
+    Nothing,
+    /// Less than the reserve is free.
+    Deletes,
+    #[default]
+    Writes,
+    /// At least twice the reserve is free.
+    Ample,
+}
+
+/// How a member's Raft log stores entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogProgress {
+    pub(crate) room: Room,
+    /// How long its current operation has taken so far.
+    pub(crate) waited: Duration,
+    /// The longest recent sync, the current one included.
+    pub(crate) sync_time: Duration,
+}
+
+/// The default is a member of which nothing bad is known, and that does not offer to lead.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) log: LogProgress,
+    /// The longest recent wait for its state machine. `None` if the member must not lead.
+    pub(crate) apply_time: Option<Duration>,
+    /// Whether it reports a stalled disk to its operator.
+    pub(crate) is_stalled: bool,
+    /// From a leader: whether its cluster makes no progress at the moment, so that no TTL may run.
+    pub(crate) is_paused: bool,
+    /// From a leader: why no node of its cluster is ready.
+    pub(crate) outage: Option<String>,
+    /// The other voters that have just answered the member, if it was asked for them.
+    pub(crate) reaches: Option<BTreeMap<u64, LogProgress>>,
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::protocol::peer::encode;
+
+    #[test]
+    fn a_report_keeps_its_bytes() {
+        let report = Report {
+            log: LogProgress {
+                room: Room::Ample,
+                waited: Duration::new(1, 2),
+                sync_time: Duration::new(3, 4),
+            },
+            apply_time: None,
+            is_stalled: true,
+            is_paused: false,
+            outage: Some("x".to_owned()),
+            reaches: Some(BTreeMap::new()),
+        };
+        let expected: [&[u8]; 6] = [
+            &[3, 0, 0, 0],
+            &[1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0],
+            &[3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0],
+            &[0, 1, 0],
+            &[1, 1, 0, 0, 0, 0, 0, 0, 0, b'x'],
+            &[1, 0, 0, 0, 0, 0, 0, 0, 0],
+        ];
+        assert_eq!(encode(&report).unwrap(), expected.concat());
+    }
+}

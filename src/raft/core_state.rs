@@ -1,0 +1,19 @@
+//! Reads openraft's current state, which its metrics show only later.
+
+use openraft::RaftState;
+use openraft::errors::Fatal;
+use tokio::sync::oneshot;
+
+use super::storage::state_machine::Raft;
+use crate::raft::types::Types;
+
+/// Like `Raft::with_raft_state`, which logs an error if its caller no longer waits, as when a client leaves.
+pub(crate) async fn read<T: Send + 'static>(
+    raft: &Raft,
+    select: impl FnOnce(&RaftState<Types>) -> T + Send + 'static,
+) -> Result<T, Fatal<Types>> {
+    let (sender, receiver) = oneshot::channel();
+    raft.external_request(|state| drop(sender.send(select(state))))
+        .await?;
+    receiver.await.map_err(|_| Fatal::Stopped)
+}

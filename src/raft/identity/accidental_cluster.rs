@@ -1,0 +1,62 @@
+//! Keeps a member that has lost its data from serving as a cluster of its own.
+//!
+//! The first node of a cluster that has grown is configured as a single node. With an empty data
+//! directory, it knows nothing of the other members, and founds a new cluster. Only they can tell
+//! it: they keep connecting to its address. So a single node that is configured for peers listens
+//! for them, and is fenced if a node of another cluster lists it as a member. While it holds no
+//! key, it also waits for such a call before it serves.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::os::blocking_pool::blocking;
+use crate::protocol::advice::{NodeState, next_step};
+use crate::protocol::peer::Hello;
+use crate::raft::context::Context;
+use crate::raft::identity::records;
+use crate::raft::network::handshake::sanitize;
+use crate::raft::network::{CONNECT_TIME, LocalNode};
+
+/// How often a waiting node checks whether it is fenced.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits for as long as a running cluster needs to call: its leader reconnects within
+/// [`CONNECT_TIME`], and without a leader, each voter asks for votes within two election timeouts.
+pub(crate) async fn wait_for_former_peers(context: &Context) {
+    let (local, time) = (
+        context.peers.local(),
+        CONNECT_TIME.max(2 * context.election_timeout),
+    );
+    tracing::info!(target: "aspen::raft::cluster_formation", "This node is alone and has no keys: waiting {time:?} for former members");
+    let deadline = Instant::now() + time;
+    while local.cluster.fenced().is_none() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Takes a `hello` from another cluster. Fences this node, also at every later start, if it is alone
+/// and that cluster lists it as a member. A node on which an operator has founded a cluster on
+/// purpose is not fenced: the nodes of its old cluster may still call.
+pub(crate) async fn fence_if_listed(local: &LocalNode, hello: &Hello) {
+    let (own, from) = (local.id(), hello.from);
+    let [_, own_address] = &hello.addresses;
+    let is_listed = !hello.provisional && !own_address.is_empty();
+    let Some((log, path)) = local.recorder.log_and_path.get().cloned() else {
+        return;
+    };
+    if !is_listed || local.cluster.member_ids() != [own] {
+        return;
+    }
+    let cause = format!(
+        "node {from} lists node {own} as a member of cluster {}, but the data directory of node \
+         {own} was emptied or replaced. {}. Only if that cluster is given up, keep this node on its \
+         own: stop it, and run `aspenctl new-cluster`",
+        sanitize(&hello.cluster),
+        next_step(&NodeState::LostMember)
+    );
+    let identity = blocking(move || records::recorded(&log, &path)).await;
+    if matches!(identity, Ok(Ok(Some(identity))) if identity.since.is_none()) {
+        local.cluster.supersede(&cause);
+    }
+}

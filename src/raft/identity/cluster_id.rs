@@ -1,0 +1,78 @@
+//! The cluster's id.
+//!
+//! Nodes that form a cluster find each other by an id that is derived from the members. A second
+//! cluster with the same members would have the same id. So the first leader draws a random id, and
+//! writes it into the log. From then on the id is in every state machine, snapshot and backup, and
+//! distinguishes this cluster from all others. A cluster of an older release keeps its id.
+//!
+//! A single node writes the id before it serves, if nothing else was ever written. On data of an
+//! older release, it writes the id only when the cluster gets a second member.
+//!
+//! A leader proposes an id only after it has applied an entry of its own term: then it has applied
+//! all earlier proposals. If the log still gets two proposals, every node uses the first one.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::time::sleep;
+
+use crate::model::entry::Request;
+use crate::raft::identity::cluster_view::new_cluster_id;
+use crate::raft::liveness::leadership_transfer::is_established_leader;
+use crate::raft::network::LocalNode;
+use crate::raft::router::LeaderClient;
+use crate::raft::start_error::StartError;
+use crate::raft::storage::state_machine::Raft;
+use crate::store::StateMachine;
+
+/// How often a node checks whether the cluster has an id.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Writes the id of a new cluster into its log. This node must be the only voter, and lead.
+pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartError> {
+    let name = Request::Name {
+        cluster: local.cluster.id().unwrap_or_else(new_cluster_id),
+        anew: false,
+    };
+    let written = raft.client_write(name).await;
+    written.map(drop).map_err(StartError::raft)
+}
+
+/// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
+/// While the cluster has only one member, this function only waits for a second one.
+pub(crate) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
+    let (raft, local) = (&leader.context.raft, leader.context.peers.local());
+    let mut changes = raft.server_metrics();
+    loop {
+        let members = changes.borrow_watched().membership_config.clone();
+        if members.nodes().count() < 2 {
+            if changes.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        if let Some(cluster) = machine.applied().cluster {
+            // Replace only a provisional id. If the cluster was founded on old data, the recorded
+            // id is final, and the state machine has the old cluster's id until it applies the new
+            // one.
+            if local.cluster.is_provisional()
+                && let Err(reason) = local.cluster.record_id(&cluster, true).await
+            {
+                // If the id cannot be recorded now, the next start records it.
+                tracing::debug!(
+                    target: "aspen::raft::cluster_id",
+                    "The cluster's id {cluster} is not recorded: {reason}"
+                );
+            }
+            return;
+        }
+        if is_established_leader(&raft.metrics().borrow_watched()) {
+            let name = Request::Name {
+                cluster: local.cluster.agreed_id().unwrap_or_else(new_cluster_id),
+                anew: false,
+            };
+            leader.propose_as_leader(name).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

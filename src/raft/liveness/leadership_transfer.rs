@@ -1,0 +1,267 @@
+//! How leadership is handed over.
+//!
+//! The leader announces its successor to the voters. From then on it accepts no writes and sends no
+//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
+//! commits them. The old leader applies them as a follower, and answers their clients.
+//!
+//! If the successor fails during the transfer, the voters elect a leader after the usual timeout,
+//! and the old leader may stand, too. So a failed transfer never needs an operator.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, RaftMetrics, ServerState};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::survey::{self, matched};
+use crate::protocol::peer::{Answer, Call, Refusal};
+use crate::raft::Leadership;
+use crate::raft::context::Context;
+use crate::raft::network::LocalNode;
+use crate::raft::storage::state_machine::Raft;
+use crate::raft::types::{Types, to_log_id};
+
+/// How many election timeouts a transfer may take: enough for the requested election, and for a
+/// regular one if that fails. An election normally takes less than two timeouts.
+const TRANSFER_TIMEOUTS: u32 = 4;
+
+/// The longest that a transfer may take, however long the election timeout is.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
+
+/// How long until the next check for a successor.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// After this many election timeouts without a majority, a leader no longer counts as leader: by
+/// then the others have elected another, if they can.
+const LEADER_EXPIRY_TIMEOUTS: u32 = 2;
+
+/// Whether this node is in the leader state. It may have lost its majority: see
+/// [`time_without_majority`].
+pub(crate) fn is_leader(raft: &Raft) -> bool {
+    raft.server_metrics().borrow_watched().state == ServerState::Leader
+}
+
+/// The current metrics, if this node is the leader.
+pub(crate) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, Refusal> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    match metrics.state {
+        ServerState::Leader => Ok(metrics),
+        _ => Err(Refusal::NotLeader),
+    }
+}
+
+/// Refuses a command about a node that is no member.
+pub(crate) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<(), Refusal> {
+    match metrics.membership_config.get_node(&id) {
+        Some(_) => Ok(()),
+        None => Err(Refusal::NoMember(format!("there is no member {id}"))),
+    }
+}
+
+/// Whether this node leads, and has applied an entry of its own term.
+pub(crate) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
+    let applied = metrics.last_applied.as_ref().map(to_log_id);
+    let own = (metrics.current_term, metrics.id);
+    let is_own_term = applied.is_some_and(|last| (last.term, last.node_id) == own);
+    metrics.state == ServerState::Leader && is_own_term
+}
+
+/// How long this leader has not heard from a majority, if that is more than
+/// `LEADER_EXPIRY_TIMEOUTS`. Otherwise `None`, and also if this node does not lead or is the only
+/// voter.
+pub(crate) fn time_without_majority(
+    metrics: &RaftMetrics<Types>,
+    local: &LocalNode,
+    election_timeout: Duration,
+) -> Option<Duration> {
+    let mut voters = metrics.membership_config.voter_ids();
+    if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
+        return None;
+    }
+    let majority_silence = metrics.last_quorum_acked.map(|at| at.elapsed());
+    // If no majority has answered yet, count from this node's election. The leader's own entry in
+    // `metrics.heartbeat` is not that time: openraft advances it whenever any member answers.
+    let term = metrics.vote.leader_id.term;
+    let silence = majority_silence.or_else(|| local.leader_contact.time_since_election(term));
+    silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election_timeout)
+}
+
+/// The leader, as far as this node knows. `None` if the leader has been silent for
+/// `LEADER_EXPIRY_TIMEOUTS`, or if this node leads and has not heard from a majority for as long.
+pub(crate) fn known_leader(
+    metrics: &RaftMetrics<Types>,
+    local: &LocalNode,
+    election_timeout: Duration,
+) -> Option<u64> {
+    let leads = match metrics.state {
+        ServerState::Leader => time_without_majority(metrics, local, election_timeout).is_none(),
+        _ => {
+            let silence = local.leader_contact.silence();
+            silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election_timeout)
+        }
+    };
+    metrics.current_leader.filter(|_| leads)
+}
+
+/// How long a transfer may take.
+fn transfer_time(election_timeout: Duration) -> Duration {
+    (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
+}
+
+/// Whether a member counts as reachable after this `silence`; false if it has never answered.
+pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
+    silence.is_some_and(|silence| silence <= election_timeout)
+}
+
+/// The successor: `to`, or else the voter with the most entries, if possible one whose recent syncs
+/// were fast. The nodes in `excluded` were asked, and did not answer or cannot write. Fails with
+/// [`Refusal::NotYet`] if no successor is available now.
+fn choose_successor(
+    context: &Context,
+    metrics: &RaftMetrics<Types>,
+    to: Option<u64>,
+    excluded: &BTreeSet<u64>,
+) -> Result<u64, Refusal> {
+    let progress = survey::progress(context);
+    let unavailable_reason = |id| match excluded.contains(&id) {
+        true => Some(format!(
+            "node {id} does not answer, or its disk is slow or takes no writes"
+        )),
+        false => progress.unavailable_reason(id),
+    };
+    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+    if let Some(id) = to {
+        require_member(metrics, id)?;
+        if !voters.contains(&id) {
+            let reason =
+                format!("node {id} is a learner, and only a voter can lead; make it a voter first");
+            return Err(Refusal::Refused(reason));
+        }
+        return unavailable_reason(id).map_or(Ok(id), |reason| Err(Refusal::NotYet(reason)));
+    }
+    let others: Vec<u64> = voters.into_iter().filter(|id| *id != metrics.id).collect();
+    if others.is_empty() {
+        return Err(Refusal::Refused("there is no other voter".into()));
+    }
+    let (mut available, mut reasons) = (Vec::new(), Vec::new());
+    for id in others {
+        match unavailable_reason(id) {
+            None => available.push(id),
+            Some(reason) => reasons.push(reason),
+        }
+    }
+    let rank = |id: &u64| (!progress.is_slow(*id), matched(metrics, *id));
+    let successor = available.into_iter().max_by_key(rank);
+    successor.ok_or_else(|| {
+        let reasons = reasons.join("; ");
+        Refusal::NotYet(format!("no other voter can lead now: {reasons}"))
+    })
+}
+
+/// Waits until a voter can be the successor, and refuses after about one election timeout. The wait
+/// is needed because a newly elected leader has not heard from any voter yet.
+async fn wait_for_successor(
+    context: &Context,
+    to: Option<u64>,
+) -> Result<(u64, RaftMetrics<Types>), Refusal> {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let (began, mut excluded) = (Instant::now(), BTreeSet::new());
+    // A voter that stores writes, but does not offer to lead.
+    let mut last_resort = None;
+    loop {
+        let metrics = leader_metrics(raft)?;
+        if to == Some(metrics.id) {
+            return Ok((metrics.id, metrics));
+        }
+        match choose_successor(context, &metrics, to, &excluded) {
+            // Ask the successor first: it may have died since its last response. A transfer to a dead
+            // node would leave the cluster without a leader until the next election.
+            Ok(successor) => {
+                let asked = context
+                    .peers
+                    .call(successor, "", &Call::Disk, election_timeout / 2);
+                if let Ok(Answer::Disk {
+                    writes: true,
+                    leads,
+                }) = asked.await
+                {
+                    if leads || to.is_some() {
+                        return Ok((successor, metrics));
+                    }
+                    last_resort.get_or_insert(successor);
+                }
+                excluded.insert(successor);
+            }
+            Err(Refusal::NotYet(reason)) => {
+                if let Some(successor) = last_resort {
+                    return Ok((successor, metrics));
+                }
+                if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) {
+                    return Err(Refusal::Refused(reason));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            Err(refusal) => return Err(refusal),
+        }
+    }
+}
+
+/// Whether `nodes` are a majority of the voters; of both sets while the voters change.
+pub(crate) fn is_quorum(metrics: &RaftMetrics<Types>, nodes: &BTreeSet<u64>) -> bool {
+    let mut sets = metrics.membership_config.get_joint_config().iter();
+    sets.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+}
+
+/// Hands leadership over to node `to`, or else to the available voter with the most entries.
+/// Returns once this node knows the new leader.
+///
+/// If the successor is unreachable or has not caught up, waits for it for about one election
+/// timeout.
+pub(crate) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let (successor, metrics) = wait_for_successor(context, to).await?;
+    let (me, term) = (metrics.id, metrics.current_term);
+    if successor == me {
+        return Ok(Leadership { leader: me, term });
+    }
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Handing leadership over to node {successor}"
+    );
+    let triggered = raft.trigger().transfer_leader(successor).await;
+    triggered.map_err(|_| Refusal::NotLeader)?;
+    let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
+    let Ok(Some(Leadership { leader, term })) = elected.await else {
+        return Err(Refusal::NotYet(format!(
+            "node {successor} was asked to lead, but is not the leader yet; check again which \
+             node leads"
+        )));
+    };
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Node {leader} leads now, in term {term}"
+    );
+    if leader == me || to.is_some_and(|to| leader != to) {
+        let reason = format!("node {leader} was elected instead of node {successor}; ask again");
+        return Err(Refusal::NotYet(reason));
+    }
+    Ok(Leadership { leader, term })
+}
+
+/// Waits for a leader in a later term than `term`; `None` when the node stops.
+async fn next_leader(raft: &Raft, term: u64) -> Option<Leadership> {
+    // Of openraft's metrics, `metrics()` is updated last, and the node's status reads it. So the
+    // status already shows the new leader when this function returns.
+    let mut changes = raft.metrics();
+    loop {
+        let vote = changes.borrow_watched().vote;
+        if vote.committed && vote.leader_id.term > term {
+            return Some(Leadership {
+                leader: vote.leader_id.node_id,
+                term: vote.leader_id.term,
+            });
+        }
+        changes.changed().await.ok()?;
+    }
+}

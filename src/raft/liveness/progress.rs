@@ -1,0 +1,245 @@
+//! One record of what a node knows of its cluster's progress, and the decisions that follow from it: who
+//! leads, whether the cluster is ready, whether a member may restart, and whether TTLs run. They are pure
+//! functions; `survey` collects the facts.
+//!
+//! A heartbeat needs no disk, so it shows only that a member is reachable. What a member can store is
+//! known from its [`Report`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::protocol::report::{LogProgress, Report, Room};
+use crate::raft::disk::waits::Waits;
+use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
+
+/// A leader gives way to a quorum that is this much faster. The factor keeps leadership at rest on
+/// erratic disks.
+const MUCH_FASTER: u32 = 4;
+
+/// A state machine that waits for fewer syncs than these may only be making a checkpoint.
+const CHECKPOINT_SYNCS: u32 = 8;
+
+/// A cluster without room stays ready for this long, because it serves reads and deletes, and a purge
+/// often makes room again.
+const NO_ROOM_TIME: Duration = Duration::from_secs(30);
+
+/// TTLs stop when a wait is this much longer than the one before. It exceeds the interval at which the
+/// clock asks, so the clock sees every commit.
+const OVERDUE: Duration = Duration::from_millis(300);
+
+/// How many entries a voter may lack and still count as caught up. Under load some are always in
+/// flight, and replicating this many takes less time than an election.
+const MAX_LAG: u64 = 1_000;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    pub(super) id: u64,
+    /// There are two sets while the voters change.
+    pub(super) voters: Vec<BTreeSet<u64>>,
+    pub(super) election_timeout: Duration,
+    pub(super) stall_timeout: Duration,
+    pub(super) waits: Waits,
+    pub(super) own: Report,
+    /// Set if this node's large packets reach no quorum.
+    pub(super) cannot_replicate: bool,
+    pub(super) others: BTreeMap<u64, Peer>,
+}
+
+/// Another member. Only a leader knows more than its report.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peer {
+    /// The time since it last answered a heartbeat or an append.
+    pub(super) silence: Option<Duration>,
+    pub(super) lag: u64,
+    pub(super) needs_snapshot: bool,
+    /// `None` if it has not answered the last request for one.
+    pub(super) report: Option<Report>,
+}
+
+impl Progress {
+    /// The logs of this node, and of the members that it reaches.
+    fn logs(&self) -> BTreeMap<u64, LogProgress> {
+        let mut logs = BTreeMap::from([(self.id, self.own.log)]);
+        for (id, peer) in &self.others {
+            if let Some(report) = &peer.report {
+                logs.insert(*id, report.log);
+            } else if self.is_reachable(*id) {
+                // On a slow link, a report waits behind entries.
+                logs.insert(*id, LogProgress::default());
+            }
+        }
+        logs
+    }
+
+    /// Whether member `id` answers this leader's heartbeats, of which it gets several in one timeout.
+    pub(crate) fn is_reachable(&self, id: u64) -> bool {
+        let is_heard = |peer: &Peer| {
+            peer.silence
+                .is_some_and(|time| time <= self.election_timeout)
+        };
+        self.others.get(&id).is_none_or(is_heard)
+    }
+
+    /// The `time` of the fastest quorum that has `leader` in it. `None` if too few logs have such `room`.
+    fn quorum_time(
+        &self,
+        leader: u64,
+        logs: &BTreeMap<u64, LogProgress>,
+        room: Room,
+        time: fn(&LogProgress) -> Duration,
+    ) -> Option<Duration> {
+        let time_of = |id: &u64| logs.get(id).filter(|log| log.room >= room).map(time);
+        let mut slowest = time_of(&leader)?;
+        for voters in &self.voters {
+            let mut times = Vec::from_iter(voters.iter().filter_map(time_of));
+            times.sort_unstable();
+            slowest = slowest.max(*times.get(voters.len() / 2)?);
+        }
+        Some(slowest)
+    }
+
+    /// How long a commit takes if this node leads. `None` if it could take no writes.
+    fn own_commit_time(&self) -> Option<Duration> {
+        self.own.apply_time?;
+        self.quorum_time(self.id, &self.logs(), Room::Writes, |log| log.sync_time)
+    }
+
+    /// The same if member `id` leads.
+    fn commit_time_of(&self, id: u64) -> Option<Duration> {
+        let report = self.others.get(&id)?.report.as_ref()?;
+        // Without this margin, disks that hover around their reserve would pass leadership around.
+        if self.own.log.room < Room::Writes && report.log.room < Room::Ample {
+            return None;
+        }
+        let mut logs = report.reaches.clone()?;
+        logs.insert(id, report.log);
+        if self.cannot_replicate {
+            // This node has entries that the member never gets, so it would not vote for that member.
+            logs.remove(&self.id);
+        }
+        let time = self.quorum_time(id, &logs, Room::Writes, |log| log.sync_time)?;
+        Some(time.max(report.apply_time?))
+    }
+
+    /// How long this leader has kept writes waiting.
+    fn waited(&self) -> Duration {
+        self.waits.for_disk().max(self.waits.commit.current)
+    }
+
+    /// Whether the quorum that this leader reaches has too little room for writes.
+    pub(crate) fn lacks_room(&self) -> bool {
+        let time = self.quorum_time(self.id, &self.logs(), Room::Writes, |log| log.waited);
+        time.is_none()
+    }
+
+    /// Whether this leader should look for a [better one](Self::better_leader).
+    pub(crate) fn is_in_trouble(&self) -> bool {
+        self.own_commit_time().is_none() || self.waited() >= self.stall_timeout
+    }
+
+    /// Whether this node would be a bad leader, whatever the others are like.
+    pub(crate) fn is_unfit(&self) -> bool {
+        let log = self.own.log;
+        self.own.apply_time.is_none() || log.room < Room::Writes || log.sync_time >= TOO_SLOW
+    }
+
+    /// The voter that should lead instead of this node. It is so much better that it would not give way
+    /// to this node in turn.
+    pub(crate) fn better_leader(&self) -> Option<u64> {
+        let own = self.own_commit_time().unwrap_or(Duration::MAX);
+        let apply = self.waits.apply.current;
+        if own.max(apply) < self.stall_timeout {
+            return None;
+        }
+        let offers = self.voters.last()?.iter().filter_map(|id| {
+            let time = self.commit_time_of(*id)?;
+            let is_better = time <= SLOWEST_SYNC
+                && (own >= TOO_SLOW.min(MUCH_FASTER * time) || apply >= CHECKPOINT_SYNCS * time);
+            // A successor that has all entries takes over without waiting for an election.
+            is_better.then_some((self.others.get(id)?.lag > 0, time, *id))
+        });
+        offers.min().map(|(_, _, id)| id)
+    }
+
+    /// Why neither this leader nor its followers are ready.
+    pub(super) fn outage(&self) -> Option<String> {
+        // Commits that are far apart end no outage, if every write still times out.
+        let expected = self.waits.log.expected().max(self.waits.latency.expected());
+        let is_out = self.waited() >= LONG_HANG
+            || expected >= REQUEST_TIME
+            || self.waits.room.current >= NO_ROOM_TIME;
+        if !is_out {
+            return None;
+        }
+        let cause = if self.lacks_room() {
+            "it finds no quorum with room on its disks"
+        } else if self.waits.for_disk() >= self.stall_timeout {
+            "it waits for its disk"
+        } else {
+            "it waits for the disks or the links of its followers"
+        };
+        Some(format!(
+            "the leader, node {}, completes no writes: {cause}",
+            self.id
+        ))
+    }
+
+    /// Whether a write on this leader would take longer than usual, so that no TTL may run.
+    pub(super) fn is_paused(&self) -> bool {
+        let Waits {
+            log, apply, commit, ..
+        } = self.waits;
+        let previous = [log, apply, commit].map(|wait| wait.previous).into_iter();
+        let usual = previous.filter(|time| *time <= SLOWEST_SYNC).max();
+        let limit = usual.unwrap_or_default() + OVERDUE;
+        let quorum = self.quorum_time(self.id, &self.logs(), Room::Deletes, |log| log.waited);
+        quorum.is_none_or(|waited| waited.max(self.waited()) > limit)
+    }
+
+    /// Whether member `id` has recently needed half of the stall timeout for a sync.
+    pub(super) fn is_slow(&self, id: u64) -> bool {
+        let log = self.logs().remove(&id).unwrap_or_default();
+        log.sync_time >= self.stall_timeout / 2
+    }
+
+    /// Why this leader considers member `id` unreachable or behind; `None` if it is neither.
+    pub(crate) fn unavailable_reason(&self, id: u64) -> Option<String> {
+        let peer = self.others.get(&id)?;
+        let lag = peer.lag;
+        let Some(silence) = peer.silence else {
+            return Some(format!("node {id} has not been heard of"));
+        };
+        let log = peer.report.as_ref().map(|report| report.log);
+        let waited = log.unwrap_or_default().waited;
+        let is_stuck = log.is_none_or(|log| log.room < Room::Writes);
+        if !self.is_reachable(id) {
+            let seconds = silence.as_secs_f64();
+            Some(format!("node {id} was last heard of {seconds:.1} s ago"))
+        } else if lag > 0 && waited >= self.stall_timeout {
+            let seconds = waited.as_secs_f64();
+            Some(format!("node {id} has stored no entry for {seconds:.1} s"))
+        } else if lag > MAX_LAG || peer.needs_snapshot || (lag > 0 && is_stuck) {
+            Some(format!("node {id} lacks {lag} entries"))
+        } else {
+            None
+        }
+    }
+
+    /// Why the cluster cannot rely on voter `id` while another one restarts.
+    pub(crate) fn unreliable_reason(&self, id: u64) -> Option<String> {
+        let peer = self.others.get(&id);
+        let report = peer.map_or(Some(&self.own), |peer| peer.report.as_ref());
+        self.unavailable_reason(id).or_else(|| match report {
+            None => Some(format!("node {id} does not answer")),
+            Some(report) if report.is_stalled => Some(format!("the disk of node {id} is stalled")),
+            // If the leader is full too, a restart stops no writes, and may be the way to a larger disk.
+            Some(report) if report.log.room < Room::Writes && self.own.log.room >= Room::Writes => {
+                Some(format!("node {id} is stopping, or its disk is full"))
+            }
+            Some(_) => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

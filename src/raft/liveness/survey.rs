@@ -1,0 +1,171 @@
+//! Collects the facts of [`Progress`]: from this node, from openraft, and from the members' reports.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
+
+use super::progress::{Peer, Progress};
+use crate::protocol::peer::{Answer, encode};
+use crate::protocol::report::{Report, Room};
+use crate::raft::context::Context;
+use crate::raft::network::grpc;
+use crate::raft::timing::stall_timeout;
+use crate::raft::types::{RaftLogId, Types};
+
+/// What this node knows now, with the reports that it got last.
+pub(crate) fn progress(context: &Context) -> Progress {
+    let metrics = context.raft.metrics().borrow_watched().clone();
+    let waits = *context.condition.waits.lock();
+    let reports = context.reports.lock();
+    let members = metrics.membership_config.nodes().map(|(id, _)| *id);
+    let others = members.filter(|id| *id != context.id).map(|id| {
+        let report = reports.get(&id).cloned();
+        // A new leader knows nothing bad of a member that it has yet to ask.
+        (
+            id,
+            peer(&metrics, id, report.unwrap_or(Some(Report::default()))),
+        )
+    });
+    Progress {
+        id: context.id,
+        voters: metrics.membership_config.get_joint_config().clone(),
+        election_timeout: context.election_timeout,
+        stall_timeout: stall_timeout(context.election_timeout),
+        waits,
+        own: own_state(context),
+        cannot_replicate: context.peers.replication_stall().is_some(),
+        others: others.collect(),
+    }
+}
+
+/// The last entry that member `id` is known to have; only the leader knows it.
+pub(crate) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
+    *metrics.replication.as_ref()?.get(&id)?
+}
+
+/// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
+/// does not lead.
+pub(crate) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
+    let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+    heard.map(|at| at.elapsed())
+}
+
+fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {
+    let next = matched(metrics, id).next_index();
+    Peer {
+        silence: silence(metrics, id),
+        lag: metrics
+            .last_log_index
+            .map_or(0, |last| last + 1)
+            .saturating_sub(next),
+        needs_snapshot: next < metrics.purged.next_index(),
+        report,
+    }
+}
+
+/// The part of this node's report that is not about the cluster.
+fn own_state(context: &Context) -> Report {
+    let health = context.gate.health();
+    let waits = *context.condition.waits.lock();
+    // A lock on the database counts only by the wait that it causes, so a brief one moves no leadership.
+    let may_lead =
+        context.condition.corruption.now().is_none() && context.peers.replication_stall().is_none();
+    let mut report = Report {
+        apply_time: may_lead.then(|| waits.apply.longest()),
+        is_stalled: health.unresponsive().is_some(),
+        ..Report::default()
+    };
+    report.log.room = context.gate.room(&health);
+    report.log.waited = waits.log.current;
+    report.log.sync_time = waits.sync.longest();
+    report
+}
+
+pub(crate) fn own_report(context: &Context) -> Report {
+    let progress = progress(context);
+    Report {
+        is_paused: progress.is_paused(),
+        outage: progress.outage(),
+        ..progress.own
+    }
+}
+
+/// The response to [`ask`].
+pub(crate) async fn respond(context: &Context, with_reach: bool) -> Report {
+    if !with_reach {
+        return own_report(context);
+    }
+    let progress = fresh_progress(context, voters(context), false).await;
+    let others = progress.others.into_iter();
+    let reaches = others.filter_map(|(id, peer)| Some((id, peer.report?.log)));
+    Report {
+        reaches: Some(reaches.collect()),
+        ..own_report(context)
+    }
+}
+
+pub(crate) fn voters(context: &Context) -> BTreeSet<u64> {
+    let metrics = context.raft.server_metrics();
+    metrics
+        .borrow_watched()
+        .membership_config
+        .voter_ids()
+        .collect()
+}
+
+/// Like [`progress`], with new reports of the members `ids`. `with_reach` has each of them ask the
+/// voters in turn.
+pub(crate) async fn fresh_progress(
+    context: &Context,
+    mut ids: BTreeSet<u64>,
+    with_reach: bool,
+) -> Progress {
+    ids.remove(&context.id);
+    let asked = ids.into_iter().map(|id| async move {
+        let report = ask(context, id, with_reach).await;
+        // At once, because a silent member delays the result.
+        context.reports.lock().insert(id, report.clone());
+        (id, report)
+    });
+    let reports = join_all(asked).await;
+    let mut progress = progress(context);
+    for (id, report) in reports {
+        progress.others.entry(id).or_default().report = report;
+    }
+    progress
+}
+
+/// The report of member `id`, if it comes in time.
+pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<Report> {
+    let stall_timeout = stall_timeout(context.election_timeout);
+    let time_limit = if with_reach {
+        2 * stall_timeout
+    } else {
+        stall_timeout
+    };
+    let asked = async {
+        let link = if context.peers.replication_stall().is_some() {
+            // On the shared connection, everything waits behind a lost packet.
+            context.peers.new_link(id).await?
+        } else {
+            context.peers.link(id, "", stall_timeout / 2).await.ok()?
+        };
+        let question = encode(&with_reach).ok()?.into();
+        link.unary(grpc::REPORT, question, time_limit).await.ok()
+    };
+    tokio::time::timeout(time_limit, asked).await.ok()?
+}
+
+/// The response to a leader that looks for a successor at an operator's request.
+pub(crate) fn disk_state(context: &Context) -> Answer {
+    let report = own_state(context);
+    let delay = stall_timeout(context.election_timeout) / 2;
+    let is_prompt = context.condition.waits.lock().for_disk() < delay && !report.is_stalled;
+    Answer::Disk {
+        writes: report.log.room >= Room::Writes && report.log.waited < delay,
+        leads: report.log.room == Room::Ample && report.apply_time.is_some() && is_prompt,
+    }
+}

@@ -1,7 +1,0 @@
-//! How many members a cluster may have.
-
-pub use crate::format::limits::MAX_VOTERS;
-
-/// The maximum number of members. It leaves room for one replacement per voter, so that the
-/// replacement can join before the voter leaves.
-pub(super) const MAX_MEMBERS: usize = 2 * MAX_VOTERS;

@@ -1,0 +1,99 @@
+//! Follows the changes of keys, on any member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Node;
+use crate::raft::watch::history::{HistoryFloor, WatchCursor};
+use crate::raft::router::Confirmation;
+use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
+
+/// "Nothing has changed" may be this much out of date.
+const MAX_LAG: Duration = Duration::from_secs(5);
+
+/// Why a watch cannot begin or go on.
+#[derive(Debug, thiserror::Error)]
+pub enum WatchError {
+    /// Changes have left the history.
+    #[error(
+        "this node has only the changes after index {0}; read the keys again, and watch from there"
+    )]
+    Gone(u64),
+    /// No member has applied the entry.
+    #[error(
+        "after is beyond the cluster's last index, {0}; if the cluster was restored from a backup, read the keys again"
+    )]
+    Ahead(u64),
+    /// This node cannot tell whether it is up to date.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+/// The changes of some keys, in order, each once.
+pub struct Watch {
+    node: Node,
+    cursor: WatchCursor,
+}
+
+impl Node {
+    /// Watches the changes after the entry at `after`, or from now on.
+    ///
+    /// # Errors
+    /// See [`WatchError`].
+    pub async fn watch(&self, filter: KeyFilter, after: Option<u64>) -> Result<Watch, WatchError> {
+        self.require_servable(Consistency::Linearizable)?;
+        let history = Arc::clone(&self.0.context.history);
+        let is_superseded = self.0.context.peers.local().cluster.is_superseded();
+        if is_superseded || after.is_none_or(|after| after > history.span().1) {
+            self.0.client.confirm_shared(Confirmation::Majority).await?;
+        }
+        let (floor, last) = history.span();
+        if after.is_some_and(|after| after < floor) {
+            history.backfill(&self.0.context.log).await;
+        }
+        if after > Some(last) {
+            return Err(WatchError::Ahead(last));
+        }
+        let (node, cursor) = (
+            self.clone(),
+            WatchCursor::new(history, filter, after.unwrap_or(last)),
+        );
+        Ok(Watch { node, cursor })
+    }
+
+    /// The lowest index after which a watch can begin.
+    pub(crate) fn oldest_watchable(&self) -> u64 {
+        self.0.context.history.span().0
+    }
+}
+
+impl Watch {
+    /// The next changes. If `give_up` resolves before there are any, a batch without changes.
+    /// Dropping the future loses nothing.
+    ///
+    /// # Errors
+    /// [`WatchError::Gone`]; or [`WatchError::Request`] if corruption keeps the node from answering.
+    pub async fn next(
+        &mut self,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<ChangeBatch, WatchError> {
+        let corruption = &self.node.0.context.condition.corruption;
+        tokio::select! {
+            biased;
+            corruption = corruption.until_reads_are_refused() => Err(self.node.refusal_for(&corruption).into()),
+            next = self.cursor.next(give_up) => {
+                next.map_err(|HistoryFloor(floor)| WatchError::Gone(floor))
+            }
+        }
+    }
+
+    /// Fails if this node is cut off or removed: to a watcher, that looks like keys that never change.
+    pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
+        let (node, recent) = (&self.node.0, Consistency::Bounded(MAX_LAG));
+        match node.client.confirmation(recent) {
+            // A read, because many watchers ask at once, and reads share their rounds.
+            Some(_) => node.reads.get(String::new(), recent).await.map(drop),
+            None => Ok(()),
+        }
+    }
+}

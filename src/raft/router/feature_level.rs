@@ -1,0 +1,96 @@
+//! Raises the cluster's feature level when a write first needs it (`format::compatibility`). Until
+//! then, the members can go back to the release before.
+//!
+//! The leader knows each member's highest level from the last handshake with that member. A member
+//! may be downgraded between that handshake and the raise. Its later handshakes are then refused,
+//! and it reports the reason.
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::LeaderClient;
+use crate::model::compatibility;
+use crate::model::entry::Request;
+use crate::protocol::peer::{Command, CommandOutcome, Refusal};
+use crate::protocol::write_result::WriteResult::{DiskFull, Locked, Stalled};
+use crate::raft::liveness::leadership_transfer::leader_metrics;
+use crate::raft::network::{CONNECT_TIME, LocalNode};
+use crate::raft::timing::LEADER_WAIT_LIMIT;
+use crate::raft::types::RaftMembership;
+use crate::raft::{CommandError, RequestError};
+
+/// The members, learners included, that are not known to read `level`. Empty if this release does
+/// not read it either.
+pub(crate) fn waits_for(local: &LocalNode, members: &RaftMembership, level: u32) -> Vec<u64> {
+    if level > compatibility::feature_level() {
+        return Vec::new();
+    }
+    let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
+    let behind = levels.into_iter().filter(|(_, reads)| *reads < Some(level));
+    behind.map(|(id, _)| id).collect()
+}
+
+fn upgrade_needed(members: &[u64]) -> Refusal {
+    let members = Vec::from_iter(members.iter().map(|id| format!("node {id}"))).join(" and ");
+    Refusal::Refused(format!(
+        "a ttl, or a condition on a batch, needs release 0.3.0 or later on every member; upgrade \
+         or start {members}, or remove a member that will not come back: aspenctl members remove ID"
+    ))
+}
+
+impl LeaderClient {
+    fn has_level(&self, level: u32) -> bool {
+        level == 0 || self.context.state_machine.applied().feature_level >= level
+    }
+
+    /// Returns once the cluster has this feature level.
+    pub(crate) async fn require_level(&self, level: u32) -> Result<(), RequestError> {
+        if self.has_level(level) {
+            return Ok(());
+        }
+        // Boxed, or each write would copy this large future several times.
+        match Box::pin(self.command(Command::RaiseLevel(level), LEADER_WAIT_LIMIT)).await {
+            Ok(_) => Ok(()),
+            Err(CommandError::Refused(reason)) => Err(RequestError::UpgradeNeeded(reason)),
+            Err(CommandError::NotYet(reason)) => Err(RequestError::Stalled(reason)),
+            Err(CommandError::Request(error)) => Err(error),
+            Err(_) => Err(RequestError::NoLeader),
+        }
+    }
+
+    pub(super) async fn raise_level(&self, level: u32) -> Result<CommandOutcome, Refusal> {
+        let (peers, local) = (&self.context.peers, self.context.peers.local());
+        let behind = || -> Result<_, Refusal> {
+            let stored = leader_metrics(&self.context.raft)?.membership_config;
+            Ok(match level > compatibility::feature_level() {
+                true => vec![local.id()],
+                false => waits_for(local, stored.membership(), level),
+            })
+        };
+        // A new leader may not have met every member yet.
+        let unknown = behind()?
+            .into_iter()
+            .filter(|id| *id != local.id() && !local.known.knows_process(*id));
+        let _ = timeout(
+            CONNECT_TIME,
+            join_all(unknown.map(|id| peers.exchange_identities(id, ""))),
+        )
+        .await;
+        let _members_stay = self.membership_change.lock().await;
+        if !self.has_level(level) {
+            if let members @ [_, ..] = &behind()?[..] {
+                return Err(upgrade_needed(members));
+            }
+            if !self.propose_as_leader(Request::Level { level }).await {
+                return Err(match self.write_refusal() {
+                    Some(DiskFull(reason) | Locked(reason) | Stalled(reason)) => {
+                        Refusal::NotYet(reason)
+                    }
+                    _ => Refusal::NotLeader,
+                });
+            }
+            local.cluster.set_feature_level(level);
+        }
+        Ok(CommandOutcome::LevelRaised)
+    }
+}

@@ -1,0 +1,88 @@
+//! Keeps an idempotent write out of the log if the cluster may have forgotten an earlier copy of it.
+//!
+//! Such a write comes with an index, `after`, that was committed before its first copy was sent. Any
+//! copy that was applied has a later index. So the write may enter the log if all records after that
+//! index will still exist when it is applied. Otherwise only its own record can answer it.
+//!
+//! The leader decides this, because only it knows which entries precede the write. No clock is
+//! involved, so it does not matter where a copy has waited, or for how long.
+
+use tokio::time::timeout;
+
+use super::{KnownLeader, LeaderClient};
+use crate::model::entry::{Idempotent, Request};
+use crate::model::idempotency::{self, Recollection};
+use crate::os::blocking_pool::READS;
+use crate::protocol::write_result::WriteResult;
+use crate::raft::timing::REQUEST_TIME;
+use crate::store::without_row_check;
+
+impl LeaderClient {
+    /// Like [`Self::propose_all`], for writes that may each have an `after`.
+    pub(super) async fn propose_unless_forgotten(
+        &self,
+        writes: Vec<(Request, Option<u64>)>,
+    ) -> Vec<WriteResult> {
+        let mut requests = Vec::new();
+        let mut decided = Vec::new();
+        for (request, after) in writes {
+            let result = match (&request, after) {
+                (Request::Idempotent(write), Some(after))
+                    if !idempotency::outlasts(self.entries_ahead_of_write(after)) =>
+                {
+                    Box::pin(self.consult_records(write, after)).await
+                }
+                _ => None,
+            };
+            if result.is_none() {
+                requests.push(request);
+            }
+            decided.push(result);
+        }
+        let mut proposed = self.propose_all(requests).await.into_iter();
+        let results = decided.into_iter();
+        results
+            .filter_map(|result| result.or_else(|| proposed.next()))
+            .collect()
+    }
+
+    pub(super) fn last_log_index(&self) -> u64 {
+        self.context.log.bounds().last.map_or(0, |last| last.index)
+    }
+
+    /// How many entries after `index` may precede a write that is proposed now.
+    fn entries_ahead_of_write(&self, index: u64) -> u64 {
+        let appended = self.last_log_index().saturating_sub(index);
+        appended.saturating_add(idempotency::concurrent_writes())
+    }
+
+    /// The result of `write`, or `None` if it may enter the log.
+    async fn consult_records(&self, write: &Idempotent, after: u64) -> Option<WriteResult> {
+        if let Some(refusal) = self.write_refusal() {
+            return Some(refusal);
+        }
+        if !matches!(self.known_leader(), KnownLeader::Me) {
+            return Some(WriteResult::NotLeader);
+        }
+        let machine = self.context.state_machine.clone();
+        let key = write.key.clone();
+        let read = READS.run(move || without_row_check(|| machine.recall(&key, after)));
+        let Ok(Ok(Ok(Some(recalled)))) = timeout(REQUEST_TIME, read).await else {
+            let id = self.context.id;
+            let reason = format!("node {id} cannot read its records of idempotent writes");
+            return Some(WriteResult::Stalled(reason));
+        };
+        let unapplied = self.entries_ahead_of_write(recalled.applied);
+        match recalled {
+            Recollection {
+                own: Some((index, record)),
+                ..
+            } => Some(WriteResult::Written {
+                index,
+                outcome: record.replay(index, write.fingerprint),
+            }),
+            _ if recalled.outlasts(unapplied) => None,
+            _ => Some(WriteResult::Forgotten),
+        }
+    }
+}

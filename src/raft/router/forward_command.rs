@@ -1,0 +1,208 @@
+//! Commands of operators, which the leader carries out.
+
+use std::time::Duration;
+
+use tokio::sync::MutexGuard;
+use tokio::time::Instant;
+
+use super::{KnownLeader, LeaderClient};
+use crate::protocol::api::responses::NEWCOMER_UNREACHABLE;
+use crate::protocol::peer::{Answer, Call, Command, CommandOutcome, Refusal};
+use crate::raft::identity::peer_identities::ProcessClass;
+use crate::raft::liveness::leadership_transfer;
+use crate::raft::membership::{change, own_address};
+use crate::raft::network::handshake::{HandshakeError, sanitize};
+use crate::raft::{CommandError, Leadership};
+use crate::telemetry::Chain;
+
+/// Timeout for a forwarded command. A command can have several steps on the leader, each with its
+/// own timeout. If they take longer than this together, the command is unconfirmed.
+const COMMAND_TIME: Duration = Duration::from_secs(25);
+
+impl LeaderClient {
+    /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.
+    pub(crate) async fn command(
+        &self,
+        command: Command,
+        time_limit: Duration,
+    ) -> Result<CommandOutcome, CommandError> {
+        let began = Instant::now();
+        let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
+        loop {
+            let result = match self.known_leader() {
+                KnownLeader::Unknown => Err(Refusal::NotLeader),
+                KnownLeader::Me => self.execute(command.clone()).await,
+                KnownLeader::Other { id, address } => {
+                    self.forward_command(id, &address, command.clone()).await
+                }
+            };
+            match result {
+                Ok(outcome) => return Ok(outcome),
+                Err(Refusal::NoMember(reason)) => return Err(CommandError::NoMember(reason)),
+                Err(Refusal::Refused(reason)) => return Err(CommandError::Refused(reason)),
+                Err(Refusal::NotYet(reason)) => return Err(CommandError::NotYet(reason)),
+                Err(Refusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
+                Err(Refusal::NotLeader)
+                    if remaining(time_limit).is_zero() || self.inactive_reason().is_some() =>
+                {
+                    return Err(self.no_leader_error().into());
+                }
+                Err(Refusal::NotLeader) => {
+                    self.wait_for_leader_change(remaining(time_limit)).await?;
+                }
+            }
+        }
+    }
+
+    /// Carries out a command on this node, if it leads.
+    pub(crate) async fn execute(&self, command: Command) -> Result<CommandOutcome, Refusal> {
+        match command {
+            Command::Lead(to) => {
+                let Leadership { leader, term } =
+                    leadership_transfer::transfer(&self.context, to).await?;
+                Ok(CommandOutcome::Leadership { leader, term })
+            }
+            Command::Members => self.members(),
+            Command::RaiseLevel(level) => self.raise_level(level).await,
+            Command::SetMember { id, peer, voter } => {
+                let _guard = self.begin_change()?;
+                let is_there = self.check_node(id, &peer, voter).await?;
+                if !change::is_member(&self.context.raft, id) {
+                    own_address::prepare_for(&self.context, &peer).await?;
+                }
+                change::set_member(&self.context, id, &peer, voter, is_there).await?;
+                self.members()
+            }
+            Command::RemoveMember(id) => {
+                let _guard = self.begin_change()?;
+                change::remove_member(&self.context, id).await?;
+                self.members()
+            }
+            Command::MayRestart(id) => {
+                let reason = change::restart_blocker(&self.context, id).await?;
+                Ok(CommandOutcome::Restart(reason))
+            }
+        }
+    }
+
+    /// Asks the node at `peer` whether it can be member `id`. Returns whether it answered: a learner
+    /// may be added, and an address changed, before the node runs there.
+    ///
+    /// Refuses a node if an earlier one had the same id and other data. Members that knew the
+    /// earlier node would never accept the new one, and would wait for it. So a former member must
+    /// answer. A leader has no record of itself: unless it finds itself at its new address, it hands
+    /// leadership over, and the next leader checks.
+    async fn check_node(&self, id: u64, peer: &str, voter: bool) -> Result<bool, Refusal> {
+        let (raft, local) = (&self.context.raft, self.context.peers.local());
+        let identify = self.context.peers.identify_at(id, peer);
+        if id == local.id() {
+            if !change::changes_own_address(raft, id, peer) {
+                return Ok(false);
+            }
+            if identify.await.is_ok_and(|it| it.process == local.process()) {
+                return Ok(true);
+            }
+            leadership_transfer::transfer(&self.context, None).await?;
+            return Err(Refusal::NotLeader);
+        }
+        let refused = |reason: String| Err(Refusal::Refused(reason));
+        // Until the cluster has agreed on its id, every joining node refuses.
+        let was_provisional = local.cluster.is_provisional();
+        let error = match identify.await {
+            Ok(found)
+                if local.known.classify(id, found.process, &[]) == ProcessClass::OtherData =>
+            {
+                return refused(format!(
+                    "node {id} was met before, with other data than the node at {peer} has; start \
+                     the new node with an id that was never used"
+                ));
+            }
+            Ok(found) => match found.barred {
+                Some(reason) => {
+                    return refused(format!(
+                        "the node at {peer} is barred: {}",
+                        sanitize(&reason)
+                    ));
+                }
+                None => return Ok(true),
+            },
+            Err(error) => error,
+        };
+        // If the change is impossible anyway, the operator need not repair the node first.
+        change::check_member(
+            &leadership_transfer::leader_metrics(raft)?,
+            id,
+            peer,
+            voter,
+            false,
+        )?;
+        let reason = Chain(&error);
+        let is_former = local.known.is_recorded(id) && !change::is_member(raft, id);
+        match error {
+            HandshakeError::OtherCluster(_) => refused(format!(
+                "the node at {peer} belongs to another cluster; a node that starts without \
+                 cluster.join = true forms its own. If its data is not needed, stop it, empty its \
+                 data directory, and start it with cluster.join = true"
+            )),
+            HandshakeError::Refused(_) if was_provisional && !is_former => Ok(false),
+            HandshakeError::Refused(_) if was_provisional => Err(Refusal::NotYet(
+                "the cluster has agreed on no id yet. Repeat the request".into(),
+            )),
+            HandshakeError::Refused(_) => refused(format!("the node at {peer} has {reason}")),
+            _ if is_former || voter && !change::is_voter(raft, id) => {
+                Err(Refusal::NotYet(format!(
+                    "node {id} at {peer} cannot be reached: {reason}. It {NEWCOMER_UNREACHABLE}, with \
+                 cluster.join = true and that address as its cluster.peer_listen. If it has \
+                 started without cluster.join, it has formed a cluster of its own: stop it, and \
+                 move its data away first"
+                )))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn members(&self) -> Result<CommandOutcome, Refusal> {
+        let (leader, members) = change::members(&self.context)?;
+        Ok(CommandOutcome::Members { leader, members })
+    }
+
+    /// Takes the lock that allows one membership change at a time. Fails at once if it is held.
+    fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
+        let busy = |_| Refusal::NotYet("another change of members is under way".into());
+        self.membership_change.try_lock().map_err(busy)
+    }
+
+    /// Completes a membership change that another leader left unfinished.
+    pub(crate) async fn complete_change(&self) {
+        // If another change holds the lock, that change completes the unfinished one first.
+        if let Ok(_guard) = self.begin_change()
+            && let Err(refusal) = change::complete_change(&self.context.raft).await
+        {
+            tracing::debug!(
+                target: "aspen::raft::client::forward_command",
+                "A change of members is still incomplete: {refusal:?}"
+            );
+        }
+    }
+
+    async fn forward_command(
+        &self,
+        id: u64,
+        address: &str,
+        command: Command,
+    ) -> Result<CommandOutcome, Refusal> {
+        let call = |_| Some(Call::Command(command));
+        match self.forward(id, address, call, COMMAND_TIME).await {
+            Ok(Some(Answer::Commanded(result))) => result,
+            Ok(Some(_)) => Err(Refusal::Unconfirmed),
+            Ok(None) => Err(Refusal::NotLeader),
+            Err(error) => {
+                tracing::debug!(
+                    target: "aspen::raft::client::forward_command",
+                    "A command is unconfirmed: {}", Chain(&error)
+                );
+                Err(Refusal::Unconfirmed)
+            }
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Groups writes: the waiting writes go to the leader in one message, up to its size limits. Writes
+//! that arrive meanwhile go in the next message.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use super::requester::Requester;
+use super::{KnownLeader, LeaderClient};
+use crate::model::entry::Request;
+use crate::os::pauses::{Moment, Pause};
+use crate::protocol::peer::{Answer, Call};
+use crate::protocol::write_result::WriteResult;
+use crate::raft::disk::write_gate::SPACE_TIME;
+use crate::raft::timing::REQUEST_TIME;
+use crate::store::disk_reserve::SpaceRequest;
+use crate::telemetry::Chain;
+
+/// The maximum number of writes in one message.
+const MAX_BATCH: usize = 256;
+
+/// Once the keys and values in a message reach this size, no further write is added to it.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// How many messages with writes may be in flight at once. Each message waits for one fsync on the
+/// leader and one on a follower. The log can sync the writes of several messages together.
+const MAX_IN_FLIGHT: usize = 8;
+
+/// The first protocol with [`Call::WriteAfter`].
+const AFTER_PROTOCOL: u32 = 5;
+
+/// How long after a pause a leader may still be reading writes that were forwarded before.
+const FORWARDED_BACKLOG: Duration = Duration::from_millis(250);
+
+/// A write that waits to be sent.
+pub(super) struct PendingWrite {
+    pub(super) request: Request,
+    pub(super) requester: Requester,
+    pub(super) result: oneshot::Sender<WriteResult>,
+}
+
+/// Returns the result of a write to its caller.
+struct Responder {
+    /// `None` once the result is sent.
+    result: Option<oneshot::Sender<WriteResult>>,
+    /// Whether the write is idempotent.
+    idempotent: bool,
+}
+
+impl Responder {
+    fn respond(&mut self, result: WriteResult) {
+        if let Some(responder) = self.result.take() {
+            // A client that went away does not wait for its response.
+            let _ = responder.send(result);
+        }
+    }
+}
+
+impl LeaderClient {
+    /// Proposes writes that another node has forwarded to this one. They are never forwarded again.
+    pub(crate) async fn propose_for_others(
+        &self,
+        writes: Vec<(Request, Option<u64>)>,
+        arrived: Moment,
+    ) -> Vec<WriteResult> {
+        // Only the other node knows whether the clients still wait. If so, it sends the writes again.
+        if arrived.until_now().has(Pause::Short, FORWARDED_BACKLOG) {
+            return vec![WriteResult::NotLeader; writes.len()];
+        }
+        let _in_flight = self.forwarded_writes.subscribe();
+        self.propose_unless_forgotten(writes).await
+    }
+
+    /// Proposes a request that only a leader may make, if this node leads. Returns whether it is
+    /// known to be applied. The request is never forwarded, because another leader would refuse it,
+    /// together with all other writes in the same message.
+    pub(crate) async fn propose_as_leader(&self, request: Request) -> bool {
+        matches!(
+            self.propose_all(vec![request]).await[..],
+            [WriteResult::Written { .. }]
+        )
+    }
+
+    /// Proposes writes on this node, if it leads, and never forwards them. Returns one result for
+    /// each request.
+    pub(super) async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+        let count = requests.len();
+        // If another process has locked the database, wait briefly for that lock to end: these
+        // writes are not in the log yet, so they can still be refused. Stop waiting if this node no
+        // longer leads.
+        tokio::select! {
+            biased;
+            _ = self.context.condition.unlocked() => {}
+            () = self.until_deposed(self.context.id) => {}
+        }
+        if let Some(result) = self.write_refusal() {
+            return vec![result; count];
+        }
+        if !matches!(self.known_leader(), KnownLeader::Me) {
+            return vec![WriteResult::NotLeader; count];
+        }
+        let space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
+        let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
+        let deadline = Instant::now() + SPACE_TIME;
+        // One round, unless the disk is nearly full or the state machine is corrupt.
+        while let Some(space_requests @ [_, ..]) = space_requests.get(results.len()..) {
+            let corruption = &self.context.condition.corruption;
+            let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
+                Ok(count) => {
+                    self.context
+                        .gate
+                        .claim(&space_requests[..count], deadline)
+                        .await
+                }
+                Err(refusal) => Err(refusal),
+            };
+            match claimed {
+                Ok(claim) => {
+                    let admitted = requests.by_ref().take(claim.writes).collect();
+                    results.append(&mut self.propose(admitted).await);
+                }
+                Err(refusal) => results.extend(requests.next().map(|_| refusal)),
+            }
+        }
+        results
+    }
+
+    /// Appends writes to the log, and returns their results once they are applied.
+    async fn propose(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+        let count = requests.len();
+        let bytes = requests.iter().map(Request::bytes).sum();
+        let mut results = Vec::with_capacity(count);
+        let proposed = async {
+            let raft = &self.context.raft;
+            let written = raft.client_write_many(requests, WriteOption::default());
+            let mut written = written.await.ok()?;
+            while let Some(reply) = written.next().await {
+                results.push(match reply.ok()? {
+                    Ok(written) => WriteResult::Written {
+                        index: written.log_id.index(),
+                        outcome: written.response,
+                    },
+                    // openraft returns this error only for a write that it has not appended, so a
+                    // retry is safe. An entry that was appended and then overwritten gets another
+                    // error, and is unconfirmed: other nodes may still have it.
+                    Err(ClientWriteError::ForwardToLeader(_)) => WriteResult::NotLeader,
+                    Err(_) => WriteResult::Unconfirmed,
+                });
+            }
+            Some(())
+        };
+        // Stop waiting after the timeout, if the database stays locked or is corrupt, or if this node
+        // no longer leads and its disk hangs. Writes that have no result yet are unconfirmed.
+        tokio::select! {
+            biased;
+            _ = self.context.peers.traffic().timeout(REQUEST_TIME, bytes, proposed) => {}
+            _ = self.context.condition.long_locked() => {}
+            () = self.until_deposed_and_stalled() => {}
+            () = self.context.condition.corruption.until_behind() => {}
+        }
+        results.resize(count, WriteResult::Unconfirmed);
+        results
+    }
+
+    /// Sends the queued writes in batches, each to the current leader.
+    pub(super) async fn run_batches(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
+        let mut queued = Vec::new();
+        let mut last_count = 0;
+        loop {
+            // Acquire the permit first, so that writes that arrive meanwhile join the batch.
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
+                return;
+            };
+            if queued.is_empty() {
+                if waiting.recv_many(&mut queued, MAX_BATCH).await == 0 {
+                    return;
+                }
+                // Let the HTTP tasks run once more, so that their writes join this batch. For Raft
+                // and the log, a batch is little more work than a single write. A lone client has
+                // nobody to wait for.
+                let is_idle = permits.available_permits() == MAX_IN_FLIGHT - 1;
+                if last_count > 1 || !is_idle {
+                    yield_now().await;
+                }
+                while queued.len() < MAX_BATCH
+                    && let Ok(next) = waiting.try_recv()
+                {
+                    queued.push(next);
+                }
+            }
+            // Drop writes whose callers have given up and reported them as unconfirmed.
+            queued.retain(|write| !write.result.is_closed());
+            // This result makes the caller check the write again, and refuse it.
+            for stale in queued.extract_if(.., |write| write.requester.is_stale()) {
+                let _ = stale.result.send(WriteResult::NotLeader);
+            }
+            if queued.is_empty() {
+                continue;
+            }
+            let mut bytes = 0;
+            let fits = |write: &PendingWrite| {
+                let is_below_limit = bytes < BATCH_BYTES;
+                bytes += write.request.bytes();
+                is_below_limit
+            };
+            let count = queued.iter().map(fits).take_while(|fits| *fits).count();
+            let batch: Vec<_> = queued.drain(..count).collect();
+            last_count = count;
+            let client = self.clone();
+            tokio::spawn(async move { client.send(batch, permit).await });
+        }
+    }
+
+    async fn send(&self, batch: Vec<PendingWrite>, permit: OwnedSemaphorePermit) {
+        let (writes, mut responders): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .map(|write| {
+                let idempotent = matches!(write.request, Request::Idempotent(_));
+                let result = Some(write.result);
+                let responder = Responder { result, idempotent };
+                ((write.request, write.requester), responder)
+            })
+            .unzip();
+        let results = match self.known_leader() {
+            KnownLeader::Me => self.propose_unless_forgotten(with_after(writes)).await,
+            KnownLeader::Other { id, address } => {
+                // Boxed, or a leader would copy this large future with each batch.
+                let mut forwarded = Box::pin(self.forward_writes(id, &address, writes));
+                tokio::select! {
+                    biased;
+                    results = &mut forwarded => results,
+                    () = self.until_deposed(id) => {
+                        // The old leader may answer late or never. Later writes must not wait for
+                        // that, and idempotent ones can be sent to the next leader.
+                        drop(permit);
+                        for responder in responders.iter_mut().filter(|it| it.idempotent) {
+                            responder.respond(WriteResult::Unconfirmed);
+                        }
+                        forwarded.await
+                    }
+                }
+            }
+            KnownLeader::Unknown => vec![WriteResult::NotLeader; responders.len()],
+        };
+        for (result, responder) in results.into_iter().zip(&mut responders) {
+            responder.respond(result);
+        }
+    }
+
+    async fn forward_writes(
+        &self,
+        id: u64,
+        address: &str,
+        writes: Vec<(Request, Requester)>,
+    ) -> Vec<WriteResult> {
+        let count = writes.len();
+        let call = |protocol| {
+            // Connecting may have taken long. The writes that are not stale come back at once.
+            if writes.iter().any(|(_, requester)| requester.is_stale()) {
+                return None;
+            }
+            Some(match protocol {
+                AFTER_PROTOCOL.. => Call::WriteAfter(with_after(writes)),
+                _ => Call::Write(writes.into_iter().map(|(request, _)| request).collect()),
+            })
+        };
+        match self.forward(id, address, call, REQUEST_TIME).await {
+            Ok(Some(Answer::Written(results))) if results.len() == count => results,
+            Ok(Some(_)) => vec![WriteResult::Unconfirmed; count],
+            Ok(None) => vec![WriteResult::NotLeader; count],
+            Err(error) => {
+                tracing::debug!(
+                    target: "aspen::raft::client::write_batcher",
+                    "Forwarded writes are unconfirmed: {}", Chain(&error)
+                );
+                vec![WriteResult::Unconfirmed; count]
+            }
+        }
+    }
+}
+
+fn with_after(writes: Vec<(Request, Requester)>) -> Vec<(Request, Option<u64>)> {
+    let with_after = |(request, requester): (_, Requester)| (request, requester.after);
+    writes.into_iter().map(with_after).collect()
+}

@@ -1,0 +1,182 @@
+//! A corrupt member fetches a copy of another member's state machine.
+//!
+//! The request is one message: the index that the copy must have applied. The responses are the length
+//! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy carries its
+//! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`.
+
+use std::fmt;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use tonic::{Code, Status, Streaming};
+
+use super::outgoing::SnapshotFiles;
+use super::receive::{internal_error, next_message};
+use super::send::read_chunk;
+use crate::fs::durable;
+use crate::os::blocking_pool::blocking;
+use crate::raft::corruption::state::CorruptionState;
+use crate::raft::network::{Link, PeerError, Peers, grpc};
+use crate::store::StateMachine;
+use crate::store::{self, StorageError, disk_reserve};
+use crate::telemetry::Chain;
+
+/// How long a member may take to make and check its copy. Pings detect one that is gone.
+const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// These words are part of the protocol.
+const HAS_APPLIED_LESS: &str = "it has applied less than this node";
+
+/// Why a member has given no copy.
+pub(crate) enum FetchError {
+    /// It is corrupt, too.
+    Corrupt,
+    /// It has not applied the entry that was asked for.
+    Behind,
+    Failed(String),
+}
+
+impl fmt::Display for FetchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Corrupt => "it is corrupt, too",
+            Self::Behind => HAS_APPLIED_LESS,
+            Self::Failed(reason) => reason,
+        })
+    }
+}
+
+impl From<String> for FetchError {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+impl From<Status> for FetchError {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::DataLoss => Self::Corrupt,
+            Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
+            // It lacks the entry that has made this node a member.
+            Code::FailedPrecondition => Self::Behind,
+            _ => Self::Failed(status.message().to_owned()),
+        }
+    }
+}
+
+impl From<PeerError> for FetchError {
+    fn from(error: PeerError) -> Self {
+        match error {
+            PeerError::Interrupted { source, .. } => (*source).into(),
+            error => Self::Failed(Chain(&error).to_string()),
+        }
+    }
+}
+
+fn number(message: &[u8]) -> Result<u64, Status> {
+    let bytes = message.try_into();
+    bytes
+        .map(u64::from_le_bytes)
+        .map_err(|_| Status::invalid_argument("expected a number"))
+}
+
+fn message(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_le_bytes())
+}
+
+/// The sending end.
+pub(crate) async fn respond(
+    machine: Arc<dyn StateMachine>,
+    corruption: &CorruptionState,
+    files: &SnapshotFiles,
+    mut messages: Streaming<Bytes>,
+) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+    let at_least = number(&next_message(&mut messages).await?)?;
+    let refused = |error: StorageError| match corruption.note(&error) {
+        true => Status::data_loss("it is corrupt, too"),
+        false => internal_error(error),
+    };
+    corruption.ensure_intact().map_err(refused)?;
+    if machine
+        .applied()
+        .last_applied
+        .is_none_or(|last| last.index < at_least)
+    {
+        return Err(Status::unavailable(HAS_APPLIED_LESS));
+    }
+    let has_checksum = blocking(move || machine.has_checksum()).await;
+    if !has_checksum.map_err(internal_error)?.map_err(refused)? {
+        return Err(Status::unavailable("its data has no checksum yet"));
+    }
+    let copy = files.make().await.map_err(refused)?;
+    let file = Arc::new(copy.file);
+    let chunks = stream::try_unfold(0, move |at| {
+        let file = Arc::clone(&file);
+        async move {
+            let chunk = blocking(move || read_chunk(&file, at)).await;
+            let chunk = chunk.map_err(internal_error)?.map_err(internal_error)?;
+            let next = at + chunk.len() as u64;
+            Ok((next > at).then_some((chunk, next)))
+        }
+    });
+    Ok(stream::iter([Ok(message(copy.length))])
+        .chain(chunks)
+        .boxed())
+}
+
+/// A copy that a member has made and checked, and is ready to send.
+pub(crate) struct OfferedCopy {
+    pub(crate) length: u64,
+    responses: Streaming<Bytes>,
+    _link: Link,
+}
+
+/// Asks node `id` for a copy that has applied the entry `at_least`.
+pub(crate) async fn fetch(
+    peers: &Peers,
+    id: u64,
+    address: &str,
+    at_least: u64,
+) -> Result<OfferedCopy, FetchError> {
+    let link = peers.dedicated_link(id, address).await?;
+    let request = stream::iter([message(at_least)]);
+    let mut responses = link.stream(grpc::COPY, request, COPY_TIME).await?;
+    Ok(OfferedCopy {
+        length: number(&next_message(&mut responses).await?)?,
+        responses,
+        _link: link,
+    })
+}
+
+/// Makes the file `to` of `copy`. The caller removes it.
+pub(crate) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), FetchError> {
+    let length = copy.length;
+    let (to, path) = (to.to_owned(), to.to_owned());
+    let created = blocking(move || {
+        store::discard_snapshot(&to)?;
+        disk_reserve::require_room(&to, length)?;
+        Ok::<_, StorageError>(durable::create_new(&to)?)
+    });
+    let file = Arc::new(
+        created
+            .await
+            .map_err(internal_error)?
+            .map_err(internal_error)?,
+    );
+    let mut at = 0;
+    while at < length {
+        let (chunk, file) = (next_message(&mut copy.responses).await?, Arc::clone(&file));
+        let offset = at;
+        at += chunk.len() as u64;
+        let written = blocking(move || file.write_all_at(&chunk, offset)).await;
+        written.map_err(internal_error)?.map_err(internal_error)?;
+    }
+    // Synced here, where a failed writeback is still reported, and where no entry waits for it.
+    let synced = blocking(move || durable::fsync(&file, &path)).await;
+    Ok(synced.map_err(internal_error)?.map_err(internal_error)?)
+}

@@ -1,0 +1,6 @@
+//! HEADER
+
+pub(crate) mod fetch;
+pub(crate) mod outgoing;
+pub(crate) mod receive;
+pub(crate) mod send;

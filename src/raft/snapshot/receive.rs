@@ -1,0 +1,372 @@
+//! The transfer of a snapshot from the leader's state machine to another node's.
+//!
+//! 1. The leader copies its state machine into an unnamed file, and computes the file's digest.
+//! 2. The leader offers this snapshot. The other node answers with the offset of the first byte it
+//!    needs. The transfer ends at this step if the node has a higher vote than the leader, or has
+//!    already committed the snapshot's last entry.
+//! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
+//!    every few megabytes, so that the last sync is short.
+//! 4. When all bytes have arrived, the digest is checked and the file synced. Unless its page checksums
+//!    vouch for it, all its rows are checked, because a failure of the installation would end the node.
+//!    The last entry and the membership in the file are compared with the offer. Then it is installed.
+//!
+//! Invariants:
+//!
+//! - Only one snapshot is received at a time, because the file always has the same path. The file
+//!   belongs to the task that holds the lock of [`Receiver`]. A partial file is kept so that the
+//!   transfer can resume. It is removed when a chunk is invalid or cannot be written, when another
+//!   snapshot is offered, or when the node restarts.
+//! - After a broken connection the transfer of the same snapshot resumes where it stopped. Another
+//!   snapshot starts from the first byte.
+//! - A snapshot that was not received completely and correctly is never installed.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use openraft::Snapshot;
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
+use tokio::time::{Instant, timeout};
+use tonic::{Status, Streaming};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::fs::durable;
+use crate::model::entry::Vote;
+use crate::os::blocking_pool::blocking;
+use crate::protocol::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
+use crate::raft::network::local_node::LocalNode;
+use crate::raft::network::message_checks::implausible;
+use crate::raft::storage::state_machine::{Raft, SnapshotData, meta};
+use crate::raft::types::{from_vote, to_log_id, to_vote};
+use crate::sqlite::vfs::arriving_pages::ArrivingPages;
+use crate::store::{self, Applied, StateMachine, StorageError};
+use crate::telemetry::storage_failure::{self, Operation};
+use crate::telemetry::{Chain, counters, events, milliseconds};
+
+/// How long a transfer may make no progress before it is given up. openraft then begins a new one.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// Writeback is started each time this many bytes have been written.
+const WRITEBACK_BYTES: u64 = 8 << 20;
+
+/// Receives snapshots.
+pub(crate) struct Receiver {
+    raft: Raft,
+    local: Arc<LocalNode>,
+    state_machine: Arc<dyn StateMachine>,
+    path: PathBuf,
+    partial: Arc<Mutex<Option<Partial>>>,
+}
+
+/// The part of a snapshot that has arrived.
+struct Partial {
+    /// The digest of the whole snapshot, from the offer.
+    digest: u128,
+    /// The size of the whole snapshot, from the offer.
+    bytes: u64,
+    received: u64,
+    /// The hash of the bytes received so far.
+    hash: Xxh3,
+    pages: ArrivingPages,
+    file: Arc<File>,
+}
+
+type PartialGuard = OwnedMutexGuard<Option<Partial>>;
+
+impl Receiver {
+    /// `path` is where the file is kept until it is installed.
+    pub(crate) fn new(
+        raft: Raft,
+        local: Arc<LocalNode>,
+        state_machine: Arc<dyn StateMachine>,
+        path: PathBuf,
+    ) -> Self {
+        Self {
+            raft,
+            local,
+            state_machine,
+            path,
+            partial: Arc::default(),
+        }
+    }
+
+    /// Creates the file for an offered snapshot, or reuses the partial file of the same one.
+    /// Returns how many bytes the file has already.
+    async fn open_partial(
+        &self,
+        mut guard: PartialGuard,
+        head: &SnapshotHead,
+    ) -> Result<(PartialGuard, u64), Status> {
+        let (digest, bytes) = (head.digest, head.bytes);
+        if let Some(partial) = guard.as_ref()
+            && (partial.digest, partial.bytes) == (digest, bytes)
+        {
+            let received = partial.received;
+            return Ok((guard, received));
+        }
+        let path = self.path.clone();
+        // On a blocking thread: removing the partial file of another snapshot can take long.
+        let created = blocking(move || {
+            *guard = None;
+            store::discard_snapshot(&path)?;
+            *guard = Some(Partial {
+                digest,
+                bytes,
+                received: 0,
+                hash: Xxh3::new(),
+                pages: ArrivingPages::default(),
+                file: Arc::new(durable::create_new(&path)?),
+            });
+            Ok::<_, durable::DurableError>(guard)
+        });
+        let guard = created.await.map_err(internal_error)?;
+        Ok((guard.map_err(internal_error)?, 0))
+    }
+
+    async fn discard_partial(&self, mut guard: PartialGuard) {
+        let path = self.path.clone();
+        let removed = blocking(move || {
+            *guard = None;
+            store::discard_snapshot(&path)
+        });
+        if let Ok(Err(error)) = removed.await {
+            storage_failure::report(Operation::SnapshotRemoval, error.path(), &Chain(&error));
+        }
+    }
+}
+
+pub(crate) fn internal_error(error: impl std::error::Error + 'static) -> Status {
+    Status::internal(Chain(&error).to_string())
+}
+
+/// The receiving end: handles the snapshot stream from node `from`, and returns the responses.
+pub(crate) fn receive(
+    receiver: &Arc<Receiver>,
+    from: u64,
+    messages: Streaming<Bytes>,
+) -> BoxStream<'static, Result<Bytes, Status>> {
+    let (responses, mut outgoing) = mpsc::channel(2);
+    let receiver = Arc::clone(receiver);
+    // In a task of its own, so that a broken connection cannot cancel an installation that has
+    // begun.
+    tokio::spawn(async move {
+        if let Err(status) = receive_and_install(&receiver, from, messages, &responses).await {
+            let subject = format!("snapshot of {from}");
+            if let Some(reason) = receiver.local.refusals.line_for(&subject, status.message()) {
+                tracing::warn!(
+                    target: "aspen::raft::network::snapshot",
+                    MESSAGE_ID = events::SNAPSHOT_FAILED,
+                    ASPEN_MEMBER = from,
+                    "The snapshot from node {from} was not installed: {reason}"
+                );
+            }
+            let _ = responses.send(Err(status)).await;
+        }
+    });
+    Box::pin(stream::poll_fn(move |cx| outgoing.poll_recv(cx)))
+}
+
+type ResponseSender = mpsc::Sender<Result<Bytes, Status>>;
+
+async fn receive_and_install(
+    receiver: &Receiver,
+    from: u64,
+    mut messages: Streaming<Bytes>,
+    responses: &ResponseSender,
+) -> Result<(), Status> {
+    let offer = next_message(&mut messages).await?;
+    let head: SnapshotHead =
+        decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    if let Some(vote) = check_offer(receiver, from, &head)? {
+        return send_response(responses, SnapshotAnswer::Done(vote)).await;
+    }
+    // openraft cannot be refused later: it would end the node.
+    if receiver.state_machine.is_migrating() {
+        return Err(Status::aborted(StorageError::Migrating.to_string()));
+    }
+    let busy = |_| Status::unavailable("another snapshot is being received");
+    let guard = Arc::clone(&receiver.partial)
+        .try_lock_owned()
+        .map_err(busy)?;
+    let (mut guard, received) = receiver.open_partial(guard, &head).await?;
+    send_response(responses, SnapshotAnswer::From(received)).await?;
+    let Some(partial) = guard.as_mut() else {
+        return Err(Status::internal("the file is gone"));
+    };
+    while partial.received < partial.bytes {
+        let chunk = next_message(&mut messages).await?;
+        if let Err(status) = partial.write(chunk).await {
+            receiver.discard_partial(guard).await;
+            return Err(status);
+        }
+    }
+    let installed = install(receiver, from, head, partial).await;
+    // The file is no longer needed, whether the installation succeeded or failed.
+    receiver.discard_partial(guard).await;
+    send_response(responses, SnapshotAnswer::Done(installed?)).await
+}
+
+pub(crate) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
+    let message = timeout(STALL_TIME, messages.message()).await;
+    let message =
+        message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
+    message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
+}
+
+async fn send_response(responses: &ResponseSender, response: SnapshotAnswer) -> Result<(), Status> {
+    let response = encode(&response).map_err(internal_error)?;
+    let gone = |_| Status::cancelled("the sender is gone");
+    responses.send(Ok(response.into())).await.map_err(gone)
+}
+
+/// Checks an offer. Returns `None` if this node needs the snapshot, and otherwise the vote to
+/// answer with. Fails if no correct leader can have sent the offer.
+fn check_offer(
+    receiver: &Receiver,
+    from: u64,
+    head: &SnapshotHead,
+) -> Result<Option<Vote>, Status> {
+    let invalid = |reason: &str| Err(Status::invalid_argument(reason));
+    if !head.vote.committed || head.vote.node_id != from {
+        return invalid("it is not from the leader that it names");
+    }
+    let Some(last) = head.last_applied else {
+        return invalid("it is empty");
+    };
+    if (last.term, last.node_id) > (head.vote.term, head.vote.node_id) {
+        return invalid("it is of a later term than its leader");
+    }
+    let cluster = receiver.local.cluster.agreed_id();
+    if head.cluster.is_some() && cluster.is_some() && cluster != head.cluster {
+        return invalid("it belongs to another cluster");
+    }
+    if let Some(what) = implausible(&receiver.raft, &head.vote, Some(last)) {
+        return invalid(what);
+    }
+    let metrics = receiver.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let vote = to_vote(&metrics.vote);
+    let order = |vote: &Vote| (vote.term, vote.node_id, vote.committed);
+    if order(&vote) > order(&head.vote) {
+        return Ok(Some(vote));
+    }
+    let committed = metrics.local_committed.as_ref().map(to_log_id);
+    match committed {
+        Some(committed) if last > committed && last.index <= committed.index => {
+            invalid("it contradicts a committed entry")
+        }
+        // openraft would not install it: this node has these entries already.
+        Some(committed) if last <= committed => Ok(Some(head.vote)),
+        _ => Ok(None),
+    }
+}
+
+impl Partial {
+    async fn write(&mut self, chunk: Bytes) -> Result<(), Status> {
+        let length = chunk.len() as u64;
+        if length == 0 {
+            return Err(Status::invalid_argument("a chunk of the snapshot is empty"));
+        }
+        if length > self.bytes - self.received {
+            return Err(Status::invalid_argument(
+                "the snapshot is longer than its announced size",
+            ));
+        }
+        self.hash.update(&chunk);
+        self.pages.add(&chunk);
+        let (file, at) = (Arc::clone(&self.file), self.received);
+        let written = blocking(move || {
+            file.write_all_at(&chunk, at)?;
+            if at / WRITEBACK_BYTES != (at + length) / WRITEBACK_BYTES {
+                durable::start_writeback(&file, 0, 0);
+            }
+            Ok::<_, std::io::Error>(())
+        });
+        let written = written.await.map_err(internal_error)?;
+        written.map_err(internal_error)?;
+        self.received += length;
+        Ok(())
+    }
+}
+
+/// Verifies and installs the file: step 4 in the module documentation. Returns this node's vote
+/// after that. If the vote is not the sender's, nothing was installed.
+async fn install(
+    receiver: &Receiver,
+    from: u64,
+    head: SnapshotHead,
+    partial: &Partial,
+) -> Result<Vote, Status> {
+    if partial.hash.digest128() != head.digest {
+        return Err(Status::data_loss(
+            "the snapshot's bytes do not give its digest",
+        ));
+    }
+    let (path, file) = (receiver.path.clone(), Arc::clone(&partial.file));
+    let offered = Applied {
+        last_applied: head.last_applied,
+        membership: head.membership,
+        cluster: head.cluster,
+        feature_level: head.feature_level,
+    };
+    let check = if partial.pages.are_intact() {
+        store::inspect_snapshot
+    } else {
+        store::verify_snapshot
+    };
+    let checked = {
+        let path = path.clone();
+        blocking(move || {
+            durable::fsync(&file, &path).map_err(internal_error)?;
+            check(&path).map_err(|error| match error.corruption() {
+                Some(reason) => Status::data_loss(format!(
+                    "it is corrupt ({reason}); run `aspenctl scrub` on node {from}"
+                )),
+                None => internal_error(error),
+            })
+        })
+    };
+    let in_file = checked.await.map_err(internal_error)??;
+    if in_file != offered {
+        return Err(Status::invalid_argument(
+            "the snapshot does not hold the state that was offered",
+        ));
+    }
+    let snapshot = Snapshot {
+        meta: meta(&in_file).map_err(internal_error)?,
+        snapshot: SnapshotData::Received(path),
+    };
+    tracing::info!(
+        target: "aspen::raft::network::snapshot",
+        "Installing a snapshot of {} bytes", partial.bytes
+    );
+    let began = Instant::now();
+    let installed = receiver
+        .raft
+        .install_full_snapshot(from_vote(head.vote), snapshot)
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
+    let vote = to_vote(&installed.vote);
+    if (vote.term, vote.node_id) != (head.vote.term, head.vote.node_id) {
+        // There is a newer leader by now, and nothing was installed.
+        return Ok(vote);
+    }
+    let took = began.elapsed();
+    counters::SNAPSHOTS_INSTALLED.observe(took);
+    let milliseconds = milliseconds(took);
+    tracing::info!(
+        target: "aspen::raft::network::snapshot",
+        MESSAGE_ID = events::SNAPSHOT_INSTALLED,
+        ASPEN_MEMBER = from,
+        ASPEN_BYTES = partial.bytes,
+        ASPEN_DURATION_MS = milliseconds,
+        "The snapshot of {} bytes from node {from} is installed after {milliseconds} ms",
+        partial.bytes
+    );
+    Ok(vote)
+}

@@ -1,0 +1,280 @@
+//! Decides when the log is purged. The decision depends on the log's size in bytes, not on the
+//! number of entries, because bytes fill the disk. openraft's own policy is off. openraft still
+//! checks every purge: an entry stays if no snapshot covers it, or if it is being sent to a peer.
+//!
+//! A node without other members also keeps the entries since its last backup while it has room, because
+//! nothing else could repair it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{LogIdOptionExt as _, RaftMetrics};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use super::purge_floor::PurgeFloor;
+use super::state_machine::Raft;
+use crate::config::values::DEFAULT_LOG_KEEP;
+use crate::os::blocking_pool::blocking;
+use crate::protocol::advice::{NodeState, next_step};
+use crate::raft::RequestError;
+use crate::raft::context::Context;
+use crate::raft::corruption::backup_reach::BackupReach;
+use crate::raft::snapshot::outgoing::SnapshotFiles;
+use crate::raft::start_error::StartError;
+use crate::raft::types::Types;
+use crate::raft_log::Log;
+use crate::telemetry::events;
+
+/// How often the log's size is checked while entries come. The file keeps the largest size that it
+/// ever had, and large values add megabytes to it in this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+/// How often it is checked otherwise: the size to keep may have changed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A snapshot that is not complete after this time is requested again.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
+
+/// Purging begins when the log exceeds the size to keep by `1 / SLACK` of that size. So the node
+/// makes few large purges instead of many small ones, each of which may need a snapshot.
+const SLACK: u64 = 4;
+
+/// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
+/// member then needs the entries that were written meanwhile. Without them it would get another
+/// snapshot, and never catch up.
+const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
+
+/// A lack of space purges nothing until the log has grown by this much since. The reserve covers that.
+const GROWTH_WHILE_SHORT: u64 = 512 << 10;
+
+/// openraft delays a purge while it sends those entries, and then does it unasked.
+pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Decides how much of the log a lack of disk space may take. A purge gives next to nothing back to the
+/// file system: it only lets new entries reuse the file. So a log that does not grow stays for a repair.
+#[derive(Default)]
+struct SpaceLimit {
+    /// The last entry at the time when space became short.
+    short_since: Option<u64>,
+}
+
+impl SpaceLimit {
+    /// The bytes that the log may keep, if the disk has room for `most`.
+    fn bytes(&mut self, log: &Log, most: u64) -> u64 {
+        if !is_worth_purging(log, most) {
+            self.short_since = None;
+            return u64::MAX;
+        }
+        let last = log.bounds().last.map_or(0, |last| last.index);
+        if log.index_for_last(GROWTH_WHILE_SHORT) <= *self.short_since.get_or_insert(last) + 1 {
+            return u64::MAX;
+        }
+        most
+    }
+}
+
+/// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
+/// is low. Nothing is purged while the state machine relies on the log.
+pub(crate) fn start(
+    context: &Context,
+    keep: u64,
+    snapshots: &Arc<SnapshotFiles>,
+    backups: &Arc<BackupReach>,
+) -> AbortHandle {
+    let purger = Purger {
+        context: context.clone(),
+        keep,
+        snapshots: Arc::clone(snapshots),
+        backups: Arc::clone(backups),
+        limit: SpaceLimit::default(),
+        was_migrating: context.state_machine.is_migrating(),
+    };
+    tokio::spawn(purger.run()).abort_handle()
+}
+
+struct Purger {
+    context: Context,
+    /// `raft.log_keep`.
+    keep: u64,
+    snapshots: Arc<SnapshotFiles>,
+    backups: Arc<BackupReach>,
+    limit: SpaceLimit,
+    /// Whether a live migration may have made a backup that `backups` does not know yet.
+    was_migrating: bool,
+}
+
+impl Purger {
+    async fn run(mut self) {
+        let mut changes = self.context.raft.data_metrics();
+        let corruption = Arc::clone(&self.context.condition.corruption);
+        let purging = Arc::clone(&self.snapshots.purging);
+        loop {
+            sleep(BUSY_INTERVAL).await;
+            if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
+                return;
+            }
+            if self.context.state_machine.relies_on_log() {
+                continue;
+            }
+            if std::mem::take(&mut self.was_migrating) {
+                let backups = Arc::clone(&self.backups);
+                let _ = blocking(move || backups.look_in_data_dir()).await;
+            }
+            let _purging = purging.lock().await;
+            // No snapshot would reach these entries, and the repair needs `purging`.
+            tokio::select! {
+                biased;
+                () = corruption.until_behind() => {}
+                () = async { self.purge_if_corrupt().await; self.purge_if_large().await } => {}
+            }
+        }
+    }
+
+    /// Discards the entries that a scrub could not read, so that no start, repair or peer meets them.
+    async fn purge_if_corrupt(&self) {
+        let context = &self.context;
+        let applied = context.state_machine.applied().last_applied;
+        if let Some(index) = context.log.corrupt_up_to()
+            && applied.is_some_and(|last| last.index >= index)
+            && context.condition.corruption.now().is_none()
+        {
+            let purge = purge_up_to(&context.raft, &context.floor, index);
+            let _ = timeout(PURGE_TIMEOUT, purge).await;
+        }
+    }
+
+    async fn purge_if_large(&mut self) {
+        if self.last_to_purge().is_none() {
+            return;
+        }
+        // With assumed sizes, the purge could take entries that a repair needs. If some cannot be read,
+        // it still has to bound the log.
+        let to_measure = self.context.log.clone();
+        let _ = blocking(move || to_measure.measure_entries()).await;
+        let Some(upto) = self.last_to_purge() else {
+            return;
+        };
+        let needed = self.first_for_repair().next();
+        let raft = &self.context.raft;
+        // The two calls to openraft fail only if the node is stopping.
+        if raise_floor(raft, &self.context.floor, upto).await.is_err() {
+            return;
+        }
+        tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
+        let _ = raft.trigger().purge_log(upto).await;
+        if needed.is_some_and(|first| first <= upto) {
+            tracing::warn!(
+                target: "aspen::raft::log_compaction",
+                MESSAGE_ID = events::REPAIR_SOURCE_LOST,
+                "The disk has no room for all entries of the Raft log since the last backup. The data is \
+                 intact, but a repair would not be possible. {}",
+                next_step(&NodeState::NoRecentBackup)
+            );
+        }
+    }
+
+    /// `None` while no purge is worthwhile.
+    fn last_to_purge(&mut self) -> Option<u64> {
+        let log = &self.context.log;
+        let room = self.limit.bytes(log, self.context.space.most_for_log());
+        let keep = if self.snapshots.is_sending() {
+            self.keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING)
+        } else {
+            self.keep
+        };
+        let keep = keep.min(room);
+        if !is_worth_purging(log, keep) {
+            return None;
+        }
+        let fits = |first: &u64| *first >= log.index_for_last(room);
+        let for_repair = self.first_for_repair().find(fits).unwrap_or(u64::MAX);
+        let first = log.index_for_last(keep).min(for_repair);
+        (first > first_entry(log)).then(|| first - 1)
+    }
+
+    /// Where a repair would begin to read the log: after the last backup, or else after one that was made
+    /// but is not known to be kept. Empty for a member of a cluster.
+    fn first_for_repair(&self) -> impl Iterator<Item = u64> + use<> {
+        let after = |index: u64| index + 1;
+        // Without a backup, a repair needs every entry. A lower setting opts out of that.
+        let whole_log = (self.keep >= DEFAULT_LOG_KEEP).then_some(0);
+        let kept = self.backups.last().map(after).or(whole_log);
+        let is_alone = self.context.condition.corruption.is_alone();
+        let begin = first_entry(&self.context.log);
+        let candidates = kept.into_iter().chain(self.backups.last_made().map(after));
+        candidates.filter(move |first| is_alone && *first >= begin)
+    }
+}
+
+fn first_entry(log: &Log) -> u64 {
+    log.bounds().last_purged.map_or(0, |id| id.index + 1)
+}
+
+fn is_worth_purging(log: &Log, keep: u64) -> bool {
+    log.index_for_last(keep.saturating_add(keep / SLACK)) > first_entry(log)
+}
+
+/// Returns once the entries up to `index` may be purged.
+async fn raise_floor(raft: &Raft, floor: &PurgeFloor, index: u64) -> Result<(), RequestError> {
+    snapshot_up_to(raft, Some(index)).await?;
+    // That snapshot may be from a time when the state machine relied on the log.
+    while !floor.allows(index) {
+        let triggered = raft.trigger().snapshot().await;
+        triggered.map_err(|_| RequestError::Stopping)?;
+        sleep(BUSY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns once a snapshot covers `index` at least.
+pub(crate) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<(), RequestError> {
+    let metrics = raft.metrics();
+    while metrics.borrow_watched().snapshot.index() < index {
+        let triggered = raft.trigger().snapshot().await;
+        triggered.map_err(|_| RequestError::Stopping)?;
+        let covers = |metrics: &RaftMetrics<Types>| metrics.snapshot.index() >= index;
+        // openraft ignores the trigger while it builds an earlier snapshot, which may end before
+        // `index`. So wait for a limited time, and then trigger again.
+        let _ = raft
+            .wait(Some(SNAPSHOT_RETRY))
+            .metrics(covers, "a snapshot")
+            .await;
+    }
+    Ok(())
+}
+
+/// Purges the log up to index `bootstrapped`, where this cluster began on the data of another one.
+/// New members then get a snapshot instead of the old cluster's entries. Those entries contain old
+/// memberships. If one of them names a new member as the only voter, that member would make itself
+/// the leader and accept writes.
+pub(crate) async fn purge_old_cluster_entries(
+    raft: &Raft,
+    log: &Log,
+    floor: &PurgeFloor,
+    bootstrapped: u64,
+) -> Result<(), StartError> {
+    let applied = raft.metrics().borrow_watched().last_applied.index();
+    let purged = log.bounds().last_purged.map(|purged| purged.index);
+    // If `new-cluster` was interrupted, the identity may name the index `bootstrapped` although the log
+    // has no such entry. Then there is nothing to purge.
+    if applied < Some(bootstrapped) || purged >= Some(bootstrapped) {
+        return Ok(());
+    }
+    let purged = purge_up_to(raft, floor, bootstrapped).await;
+    purged.map_err(StartError::raft)
+}
+
+/// Returns once the entries up to `index`, which must be applied, are purged.
+pub(crate) async fn purge_up_to(
+    raft: &Raft,
+    floor: &PurgeFloor,
+    index: u64,
+) -> Result<(), RequestError> {
+    raise_floor(raft, floor, index).await?;
+    let asked = raft.trigger().purge_log(index).await;
+    asked.map_err(|_| RequestError::Stopping)?;
+    let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(index);
+    let purged = raft.wait(None).metrics(is_purged, "a purge").await;
+    purged.map(drop).map_err(|_| RequestError::Stopping)
+}

@@ -1,0 +1,28 @@
+//! The last entry that the Raft log may lose, because the state machine holds it durably.
+//!
+//! openraft takes every snapshot for durable. That is wrong while the state machine
+//! [relies on the log](crate::store::StateMachine::relies_on_log). So only the state machine's own
+//! word raises this floor, and `log_storage` refuses a purge above it.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::model::raft_metadata::LogId;
+
+/// A handle; its clones share the floor. At first, nothing may be purged.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PurgeFloor(Arc<Mutex<Option<u64>>>);
+
+impl PurgeFloor {
+    /// Records that a crash cannot take the state machine back behind `durable`.
+    pub(crate) fn raise(&self, durable: Option<LogId>) {
+        let mut floor = self.0.lock();
+        *floor = (*floor).max(durable.map(|id| id.index));
+    }
+
+    /// Whether the entries up to `index` may be purged.
+    pub(crate) fn allows(&self, index: u64) -> bool {
+        *self.0.lock() >= Some(index)
+    }
+}

@@ -1,0 +1,103 @@
+//! Bounds the memory of committed entries that wait for the state machine.
+//!
+//! openraft reads up to 1,024 of them ahead, whatever their size, besides as many that it is
+//! applying. Behind a slow or locked state machine, large writes would take gigabytes. So the log
+//! gives openraft a placeholder for a large write, and the state machine reads that write again
+//! when its turn comes. Placeholders only pass through `entries_stream`, which openraft calls for
+//! no other purpose than to apply entries.
+
+use std::io;
+
+use openraft::EntryPayload;
+
+use crate::model::entry::Request;
+use crate::os::blocking_pool::blocking;
+use crate::raft::types::{RaftEntry, from_entry, to_log_id};
+use crate::raft::watch::history::CHANGE_OVERHEAD_BYTES;
+use crate::raft_log::Log;
+use crate::store::disk_reserve::key_count;
+
+/// The largest write that waits in memory: 2,048 of them take 64 MiB.
+const MAX_WAITING_BYTES: usize = 32 << 10;
+
+/// A real write that equals it is merely read twice.
+const PLACEHOLDER: Request = Request::SetMulti { pairs: Vec::new() };
+
+/// About how much memory a write takes. Small keys take much more than their own bytes.
+pub(super) fn bytes_in_memory(request: &Request) -> usize {
+    request.bytes() + CHANGE_OVERHEAD_BYTES * key_count(request)
+}
+
+/// The entry, with a placeholder if its write is large.
+pub(super) fn without_large_write(mut entry: RaftEntry) -> RaftEntry {
+    if let EntryPayload::Normal(request) = &mut entry.payload
+        && bytes_in_memory(request) > MAX_WAITING_BYTES
+    {
+        *request = PLACEHOLDER;
+    }
+    entry
+}
+
+/// The entry as the log holds it. A committed entry stays there until it is applied.
+pub(super) async fn with_write(entry: RaftEntry, log: &Log) -> io::Result<RaftEntry> {
+    if !matches!(&entry.payload, EntryPayload::Normal(request) if *request == PLACEHOLDER) {
+        return Ok(entry);
+    }
+    let id = to_log_id(&entry.log_id);
+    let log = log.clone();
+    let read = blocking(move || log.read(id.index..id.index + 1, u64::MAX)).await;
+    let mut entries = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
+    match entries.pop() {
+        Some(whole) if whole.log_id == id => from_entry(whole),
+        _ => Err(io::Error::other(format!(
+            "the committed entry {id} is not in the Raft log"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures_util::TryStreamExt as _;
+    use openraft::RaftLogReader as _;
+
+    use super::*;
+    use crate::model::entry::{Entry, Payload};
+    use crate::model::raft_metadata::LogId;
+    use crate::raft::storage::log_storage::LogStore;
+    use crate::raft::types::to_entry;
+
+    #[tokio::test]
+    async fn large_writes_wait_in_the_log_and_are_applied_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Log::open(&dir.path().join("raft-log.redb"), None).unwrap();
+        let mut store = LogStore::new(log.clone(), 1);
+        let mut written = Vec::new();
+        for (index, bytes) in (0..).zip([1, 1 << 20, 1 << 20, 1 << 20, 1]) {
+            let entry = Entry {
+                log_id: LogId::of(1, 1, index),
+                payload: Payload::Normal(Request::Set {
+                    key: index.to_string(),
+                    value: "v".repeat(bytes),
+                }),
+            };
+            store.begin(entry.clone()).await.unwrap();
+            written.push(entry);
+        }
+        let waiting: Vec<_> = store
+            .entries_stream(0..5)
+            .await
+            .try_collect()
+            .await
+            .unwrap();
+        let mut applied = Vec::new();
+        for entry in waiting {
+            let EntryPayload::Normal(request) = &entry.payload else {
+                panic!("{entry} is no write");
+            };
+            assert!(bytes_in_memory(request) <= MAX_WAITING_BYTES);
+            applied.push(to_entry(with_write(entry, &log).await.unwrap()));
+        }
+        assert!(applied == written);
+    }
+}

@@ -1,0 +1,102 @@
+//! Every node runs its clock for ttls, and the leader proposes the removal of the keys that are due.
+//!
+//! Its timers may lack a renewal that is in the log already. That is safe, because the entry names
+//! the write that it removes.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::model::entry::Request;
+use crate::raft::Consistency;
+use crate::raft::liveness::leadership_transfer::is_established_leader;
+use crate::raft::router::LeaderClient;
+
+/// Keys that become due within this time share an entry.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The keys that one entry removes. Other writes wait behind it.
+const MAX_KEYS: usize = 1000;
+/// How often a node with timers asks whether its cluster works.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
+/// The clock is saved at growing intervals within these, so it advances even if the node is killed
+/// soon after each start.
+const SAVE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
+    let leader = leader.clone();
+    let task = tokio::spawn(async move {
+        let mut next_save = (Instant::now(), SAVE_INTERVALS.0);
+        loop {
+            leader.context.timers.until_any().await;
+            tokio::select! {
+                biased;
+                () = run_clock(&leader, &mut next_save) => {}
+                () = expire_all(&leader) => {}
+            }
+        }
+    });
+    task.abort_handle()
+}
+
+/// Never returns.
+async fn run_clock(leader: &LeaderClient, (save_at, interval): &mut (Instant, Duration)) {
+    let (gate, timers) = (&leader.context.gate, &leader.context.timers);
+    loop {
+        let has_majority = match leader.confirmation(Consistency::Lease) {
+            Some(how) => leader.confirm(how, Duration::ZERO).await.is_ok(),
+            None => true,
+        };
+        // Heartbeats go on while nothing commits, so only the leader's report shows that the cluster works.
+        let works = has_majority
+            && gate.refusal().is_none()
+            && leader
+                .leaders_report()
+                .await
+                .is_some_and(|report| !report.is_paused);
+        if works {
+            timers.confirm();
+            if Instant::now() >= *save_at {
+                timers.save(&leader.context.log);
+                *save_at = Instant::now() + *interval;
+                *interval = SAVE_INTERVALS.1.min(*interval * 5 / 4);
+            }
+        }
+        sleep(CONFIRM_INTERVAL).await;
+    }
+}
+
+/// Returns when there are no timers.
+async fn expire_all(leader: &LeaderClient) {
+    let (raft, timers) = (&leader.context.raft, &leader.context.timers);
+    let mut entry_keys = MAX_KEYS;
+    while timers.count() > 0 {
+        // Writes wait behind a round, which removes more keys than they have added since the last.
+        let limit = entry_keys * (1 + 2 * timers.take_started() / MAX_KEYS);
+        let leads = is_established_leader(&raft.metrics().borrow_watched());
+        let due = if leads { timers.due(limit) } else { Vec::new() };
+        let entries = due.chunks(entry_keys).map(|keys| expire(leader, keys));
+        let has_failed = join_all(entries).await.contains(&false);
+        // A nearly full disk has room only for small entries.
+        entry_keys = match has_failed {
+            true => entry_keys.min(due.len()).div_ceil(2),
+            false => MAX_KEYS.min(entry_keys + entry_keys.div_ceil(4)),
+        };
+        if has_failed || due.len() < limit {
+            sleep(INTERVAL).await;
+        }
+    }
+}
+
+async fn expire(leader: &LeaderClient, keys: &[(String, u64)]) -> bool {
+    let request = Request::Expire {
+        keys: keys.to_vec(),
+    };
+    let is_applied = leader.propose_as_leader(request).await;
+    if is_applied {
+        leader.context.timers.forget(keys);
+    }
+    is_applied
+}

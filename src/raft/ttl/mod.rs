@@ -1,0 +1,5 @@
+//! HEADER
+
+pub(crate) mod clock;
+pub(crate) mod expire_keys;
+pub(crate) mod timers;

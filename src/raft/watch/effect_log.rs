@@ -1,0 +1,74 @@
+//! What the latest entries have done. The Raft log alone does not tell whether a condition held, a
+//! deleted key existed, or a request was a repetition; together with this, it gives the changes.
+//!
+//! A committed entry has the same effect whenever it is applied. So a saved copy is never wrong, and
+//! only lacks the entries since.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::entry::{Change, Outcome, Request};
+use crate::store::Effect;
+
+/// Runs and positions together. Their JSON fits into the space that a full disk keeps for a stop.
+const MAX_WEIGHT: usize = 8192;
+
+/// The first and the last of consecutive entries with one effect: `None` if they changed nothing,
+/// else their [`Effect::not_removed`].
+type EffectRun = (u64, u64, Option<Vec<usize>>);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct EffectLog {
+    runs: VecDeque<EffectRun>,
+    weight: usize,
+}
+
+fn weight((.., not_removed): &EffectRun) -> usize {
+    1 + not_removed.as_ref().map_or(0, Vec::len)
+}
+
+/// The effect of a request that changes all its keys.
+pub(crate) fn full_effect() -> Effect {
+    Outcome::Done { deleted: 0 }.into()
+}
+
+impl EffectLog {
+    pub(crate) fn record(&mut self, index: u64, effect: &Effect) {
+        let done = matches!(effect.outcome, Outcome::Done { .. }).then_some(&effect.not_removed);
+        match self.runs.back_mut() {
+            Some((_, last, _)) if index <= *last => {}
+            Some((_, last, same)) if index == *last + 1 && same.as_ref() == done => *last = index,
+            _ => {
+                let run = (index, index, done.cloned());
+                self.weight += weight(&run);
+                self.runs.push_back(run);
+            }
+        }
+        while self.weight > MAX_WEIGHT
+            && let Some(oldest) = self.runs.pop_front()
+        {
+            self.weight -= weight(&oldest);
+        }
+    }
+
+    /// An effect that changes the same keys as that of `request` at `index` did, if those are known.
+    pub(crate) fn effect(&self, index: u64, request: &Request) -> Option<Effect> {
+        let run = self
+            .runs
+            .get(self.runs.partition_point(|(_, last, _)| *last < index));
+        match (run.filter(|(first, ..)| *first <= index), request) {
+            (Some((.., Some(not_removed))), _) => Some(Effect {
+                not_removed: not_removed.clone(),
+                ..full_effect()
+            }),
+            (Some(_), _) => Some(Outcome::LargeConflict.into()),
+            (None, Change::Set { .. } | Change::SetMulti { .. }) => Some(full_effect()),
+            (None, Change::Batch { delete, .. }) => delete.is_empty().then(full_effect),
+            (None, Change::Transaction(it)) => {
+                (it.expect.is_empty() && it.delete.is_empty()).then(full_effect)
+            }
+            (None, _) => None,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), syncs
+//! are counted, and no header is written that a start would take for a corrupt one.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use redb::StorageBackend;
+
+use crate::fs::enospc_retry::EnospcRetry;
+use crate::os::system_resources::Exhausted;
+use crate::redb::header::{Header, HeaderError};
+use crate::redb::open::forward_close_and_locks;
+use crate::telemetry::counters;
+
+#[derive(Debug)]
+pub(super) struct Backend {
+    pub(super) file: Arc<dyn StorageBackend>,
+    pub(super) enospc_retry: Arc<EnospcRetry>,
+    /// How often the log's file and its WAL were synced. The WAL shares this counter.
+    pub(super) syncs: Arc<AtomicU64>,
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.enospc_retry
+            .retry(|| self.file.set_len(len), exhausted)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        let began = Instant::now();
+        let synced = StorageBackend::sync_data(self.file.as_ref());
+        counters::LOG_SYNCS.observe(began.elapsed());
+        synced
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset == 0 && hides_newer_commit(data) {
+            return Ok(());
+        }
+        self.enospc_retry
+            .retry(|| self.file.write(offset, data), exhausted)
+    }
+
+    forward_close_and_locks!();
+}
+
+/// Whether `data` is the header of the first phase of a two-phase commit that follows another one. It has
+/// the new commit beside a flag that still names the old one, just as if a bit of that flag had flipped.
+/// The commit does not count before the second phase, which writes the whole header again.
+fn hides_newer_commit(data: &[u8]) -> bool {
+    let header = data
+        .first_chunk()
+        .and_then(|bytes| Header::parse(*bytes, 0).ok());
+    header.is_some_and(|it| matches!(it.commit(), Err(HeaderError::StalePrimary { .. })))
+}
+
+/// The exhausted resource, if a write failed for lack of space.
+fn exhausted(error: &io::Error) -> Option<Exhausted> {
+    Exhausted::of(error).filter(|resource| resource.is_space())
+}

@@ -1,0 +1,174 @@
+//! Gives a stopped node an intact state machine that its own Raft log continues: a copy of a backup, or
+//! none at all if the log has every entry. The next start applies the rest, as after any crash. The log
+//! keeps the node's identity, its vote and its indexes.
+//!
+//! All is checked, and the copy is made, before the corrupt files are moved. After a crash in between,
+//! a start refuses the directory or makes the state machine from a whole log, and another run ends
+//! the work.
+
+use std::path::{Path, PathBuf};
+
+use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
+use super::salvage::Salvage;
+use crate::datafile::reader::{FileRole, Source};
+use crate::fs::durable::{self, DurableError};
+use crate::fs::lock::LockedDir;
+use crate::fs::names::{self, DataDir};
+use crate::migration::MigrationError;
+use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
+use crate::migration::detect::raft_log::stored_log::after;
+use crate::migration::detect::standalone::SourceOverrides;
+use crate::migration::history::RunInfo;
+use crate::migration::progress::Control;
+use crate::raft::corruption::state;
+use crate::raft_log::Log;
+use crate::rows::kind::Kind;
+use crate::store;
+use crate::telemetry::Chain;
+
+const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"), " (repair)");
+/// Bytes of entries that are read at once.
+const READ_BYTES: u64 = 4 << 20;
+
+/// What `aspenctl repair` does to a data directory.
+#[derive(Debug)]
+pub(crate) struct Rebuild {
+    pub(crate) dir: DataDir,
+    /// `None` if the log is whole.
+    pub(crate) backup: Option<PathBuf>,
+    /// Makes `backup` from the corrupt file first.
+    pub(crate) salvage: Option<Box<Salvage>>,
+    /// What is wrong with the state machine.
+    pub(crate) cause: String,
+    /// The directory that gets the corrupt files.
+    pub(crate) aside: PathBuf,
+}
+
+impl Rebuild {
+    pub(crate) fn run(&self, control: &Control<'_>) -> Result<(), RebuildError> {
+        let _lock = LockedDir::take(self.dir.clone(), "aspenctl")?;
+        store::require_unused(&self.dir.sqlite()).map_err(Box::new)?;
+        // The node may have purged its log since the plan was made.
+        let stored = RepairLog::read(&self.dir)?;
+        if let Some(salvage) = &self.salvage {
+            salvage.save_rows(&self.dir, &stored)?;
+        }
+        let base = self.backup.as_ref().map(|it| stored.continues(it));
+        let base = base.transpose()?;
+        if let Some(backup) = &self.backup
+            && stored.stored().is_legacy()
+        {
+            return self.replace_legacy_state(backup, &stored.state, control);
+        }
+        if base.is_none() && !stored.is_whole() {
+            let reason = "the Raft log no longer has every entry";
+            return Err(RebuildError::LogMismatch(reason.to_owned()));
+        }
+        // The copy ends a live migration, which would only copy the rows once more.
+        let target = if stored.is_migrating {
+            self.dir.sqlite()
+        } else {
+            stored.state.clone()
+        };
+        let mut log = Log::open(&self.dir.raft_log(), None)?;
+        require_entries(&log, after(base))?;
+
+        let unfinished = self.dir.path().join(UNFINISHED);
+        let how = match &self.backup {
+            Some(backup) => {
+                let converted = copy_of(backup, &target, control)?;
+                let mut source = backup.display().to_string();
+                if let Some(salvage) = &self.salvage {
+                    log.close()?;
+                    drop(log);
+                    salvage.bootstrap_cluster(&self.dir)?;
+                    log = Log::open(&self.dir.raft_log(), None)?;
+                    source = "its readable keys".to_owned();
+                }
+                set_aside(&stored.state, &unfinished)?;
+                converted.publish_to(&target, IfExists::Fail, control)?;
+                format!("aspenctl repair has rebuilt it from {source} and the Raft log")
+            }
+            None => {
+                set_aside(&stored.state, &unfinished)?;
+                // So the start knows that the state machine is missing on purpose.
+                if !durable::exists(&self.dir.start_empty()) {
+                    durable::create_new(&self.dir.start_empty())?;
+                }
+                "aspenctl repair has rebuilt it from the Raft log".to_owned()
+            }
+        };
+        state::record_repair(&log, &self.cause, &how)?;
+        log.close()?;
+        self.finish(&unfinished)
+    }
+
+    /// A legacy log stays as it is, and the next start converts it. It has no cluster ID to replace.
+    fn replace_legacy_state(
+        &self,
+        backup: &Path,
+        state: &Path,
+        control: &Control<'_>,
+    ) -> Result<(), RebuildError> {
+        let unfinished = self.dir.path().join(UNFINISHED);
+        let converted = copy_of(backup, state, control)?;
+        set_aside(state, &unfinished)?;
+        converted.publish_to(state, IfExists::Fail, control)?;
+        self.finish(&unfinished)
+    }
+
+    fn finish(&self, unfinished: &Path) -> Result<(), RebuildError> {
+        if durable::exists(unfinished) {
+            durable::rename_new(unfinished, &self.aside)?;
+        }
+        durable::fsync_parent(&self.aside)?;
+        Ok(Salvage::remove_work_files(&self.aside)?)
+    }
+}
+
+/// Reads the entries from `next` on, which checks them.
+fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
+    loop {
+        let entries = log.read(next..u64::MAX, READ_BYTES).map_err(|error| {
+            RebuildError::LogMismatch(format!("the Raft log is corrupt, too: {}", Chain(&error)))
+        })?;
+        match entries.last() {
+            Some(last) => next = last.log_id.index + 1,
+            None => return Ok(()),
+        }
+    }
+}
+
+/// A verified copy of `backup`, which is yet to get the name `target`.
+fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Converted, RebuildError> {
+    let is_sqlite = target.ends_with(names::STATE_MACHINE_SQLITE);
+    let mut corrupt = names::with_companions(target).to_vec();
+    corrupt.retain(|file| durable::exists(file));
+    let request = Conversion {
+        source: backup,
+        target,
+        target_kind: if is_sqlite { Kind::Sqlite } else { Kind::Redb },
+        for_legacy: false,
+        backup: None,
+        extra_bytes: 0,
+        files_to_retire: &corrupt,
+        run_info: &RunInfo::now(PROGRAM),
+    };
+    let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());
+    let overrides = SourceOverrides::for_commit(commit.map_err(MigrationError::from)?);
+    Ok(convert_with(&request, &overrides, control)?)
+}
+
+/// The write-ahead log goes first: SQLite would replay it into the next database of that name.
+fn set_aside(state: &Path, aside: &Path) -> Result<(), DurableError> {
+    for file in names::with_companions(state).iter().rev() {
+        if durable::exists(file) {
+            durable::create_dir(aside)?;
+            let to = durable::unused_name(aside.join(file.file_name().unwrap_or_default()));
+            durable::rename_new(file, &to)?;
+            durable::fsync_parent(&to)?;
+            durable::fsync_parent(file)?;
+        }
+    }
+    Ok(())
+}

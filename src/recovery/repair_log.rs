@@ -1,0 +1,249 @@
+//! What the Raft log of a node, running or not, offers to `aspenctl repair`.
+
+use std::path::{Path, PathBuf};
+
+use super::new_cluster::NewClusterError;
+use crate::config::values::Backend;
+use crate::datafile::reader::{FileRole, Source};
+use crate::fs::durable::{self, DurableError};
+use crate::fs::lock::LockError;
+use crate::fs::names::DataDir;
+use crate::migration::MigrationError;
+use crate::migration::detect::facts::corrupt_records::require_usable;
+use crate::migration::detect::messages::corruption;
+use crate::migration::detect::raft_log::last_writes;
+use crate::migration::detect::raft_log::log_consistency::LogAndState;
+use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::migration::detect::start_problem::LogMismatch;
+use crate::model::entry::{Entry, Payload};
+use crate::model::log_records::{ACCEPTED, IDENTITY, stored_index};
+use crate::model::raft_metadata::{LogId, Membership, StoredMembership};
+use crate::os::exit::Exit;
+use crate::raft::identity::records::NodeIdentity;
+use crate::raft_log::{self, LogError};
+use crate::store::StorageError;
+
+/// The directory of the corrupt files, until the new one is in place.
+pub(crate) const UNFINISHED: &str = "set-aside-damaged.unfinished";
+/// Beside a node that writes, a read of its log may fail as if that were corrupt.
+const READ_ATTEMPTS: usize = 3;
+
+/// Why a state machine cannot be rebuilt.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RebuildError {
+    #[error("{} cannot be repaired from its Raft log: {reason}", dir.display())]
+    Unsupported { dir: PathBuf, reason: &'static str },
+    #[error("{0}")]
+    LogMismatch(String),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    Durable(#[from] DurableError),
+    #[error(transparent)]
+    Storage(#[from] Box<StorageError>),
+    #[error(transparent)]
+    NewCluster(#[from] Box<NewClusterError>),
+}
+
+impl RebuildError {
+    pub(crate) fn exit(&self) -> Exit {
+        match self {
+            Self::Unsupported { .. } => Exit::NoInput,
+            Self::LogMismatch(_) => Exit::Data,
+            Self::Migration(error) => error.exit(),
+            Self::Log(error) => error.exit(),
+            Self::Lock(error) => error.exit(),
+            Self::Durable(error) => error.exit(),
+            Self::Storage(error) => error.exit(),
+            Self::NewCluster(error) => error.exit(),
+        }
+    }
+}
+
+/// A node's Raft log, read without a lock, and the state machine that goes with it.
+pub(crate) struct RepairLog {
+    stored: StoredLog,
+    /// The entries after those of `stored`.
+    in_wal: Vec<Entry>,
+    /// It may not exist.
+    pub(crate) state: PathBuf,
+    /// Whether a live migration is unfinished, so that only the log has the writes since it began.
+    pub(crate) is_migrating: bool,
+}
+
+impl RepairLog {
+    pub(crate) fn read(dir: &DataDir) -> Result<Self, RebuildError> {
+        let mut read = Self::read_once(dir);
+        for _ in 1..READ_ATTEMPTS {
+            read = read.or_else(|_| Self::read_once(dir));
+        }
+        read
+    }
+
+    fn read_once(dir: &DataDir) -> Result<Self, RebuildError> {
+        let unsupported = |reason| {
+            let dir = dir.path().to_owned();
+            Err(RebuildError::Unsupported { dir, reason })
+        };
+        let was_redb = durable::exists(&DataDir::new(dir.path().join(UNFINISHED)).redb());
+        let state = match (durable::exists(&dir.sqlite()), durable::exists(&dir.redb())) {
+            (true, true) => {
+                return unsupported("it has two state machines; a start says what to do");
+            }
+            (false, is_redb) if is_redb || was_redb => dir.redb(),
+            _ => dir.sqlite(),
+        };
+        if durable::exists(&dir.memory_snapshot()) && !durable::exists(&state) {
+            return unsupported("its state machine is in memory");
+        }
+        let stored = if corruption::has_legacy_data(dir) {
+            let Some(log) = corruption::legacy_log_for_salvage(dir, &state) else {
+                return unsupported(
+                    "it is a legacy node's; aspenctl upgrade or aspen-node --dry-run says what to do",
+                );
+            };
+            log
+        } else if durable::exists(&dir.raft_log()) {
+            StoredLog::peek(&dir.raft_log())?
+        } else {
+            return unsupported(
+                "it has none. Check the path; if the log is lost, a start of the node says what to do",
+            );
+        };
+        Ok(Self {
+            in_wal: raft_log::entries_in_wal(stored.path(), &stored.records, stored.last)?,
+            stored,
+            state,
+            is_migrating: durable::exists(&dir.live_migration_unfinished()),
+        })
+    }
+
+    /// The last entry that the log no longer has.
+    pub(crate) fn purged(&self) -> Option<u64> {
+        self.stored.purged.map(|id| id.index)
+    }
+
+    pub(crate) fn last(&self) -> Option<LogId> {
+        let in_wal = self.in_wal.last().map(|entry| entry.log_id);
+        in_wal.or(self.stored.last)
+    }
+
+    /// Whether its entries alone lead to the node's rows.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.stored.purged.is_none() && self.accepted().is_none() && !self.stored.is_legacy()
+    }
+
+    pub(crate) fn stored(&self) -> &StoredLog {
+        &self.stored
+    }
+
+    pub(crate) fn is_of_member(&self) -> bool {
+        corruption::is_of_member(&self.stored)
+    }
+
+    pub(crate) fn identity(&self) -> Option<NodeIdentity> {
+        serde_json::from_slice(self.stored.records.get(IDENTITY)?).ok()
+    }
+
+    pub(crate) fn committed_members(&self) -> Option<StoredMembership> {
+        self.stored.committed_members()
+    }
+
+    /// The latest members, committed or not. Reads all entries.
+    pub(crate) fn members(&self) -> Result<Option<Membership>, MigrationError> {
+        let mut latest = self.stored.latest_members()?;
+        for entry in &self.in_wal {
+            if let Payload::Membership(members) = &entry.payload {
+                latest = Some(members.clone());
+            }
+        }
+        Ok(latest)
+    }
+
+    /// `applied` if the log continues from there. Otherwise the position from which it applies no entry a
+    /// second time. In a live migration, that would skip all new writes, so the whole log is applied.
+    pub(crate) fn position_for(
+        &self,
+        applied: Option<LogId>,
+    ) -> Result<Option<LogId>, MigrationError> {
+        let Some(applied) = applied else {
+            return Ok(self
+                .stored
+                .purged
+                .filter(|_| self.is_migrating)
+                .or(self.last()));
+        };
+        if Some(applied.index) <= self.purged() {
+            return Ok(self.stored.purged);
+        }
+        Ok(self
+            .entry(applied.index)?
+            .map(|entry| entry.log_id)
+            .or(self.last()))
+    }
+
+    fn accepted(&self) -> Option<u64> {
+        stored_index(self.stored.records.get(ACCEPTED).map(Vec::as_slice))
+    }
+
+    fn entry(&self, index: u64) -> Result<Option<Entry>, MigrationError> {
+        match self.in_wal.iter().find(|it| it.log_id.index == index) {
+            Some(entry) => Ok(Some(entry.clone())),
+            None => self.stored.entry(index),
+        }
+    }
+
+    /// The last entry of the state machine `path`, if this log continues it. Reads a few of its records.
+    pub(crate) fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
+        let mismatch =
+            |reason: &str| RebuildError::LogMismatch(format!("{} {reason}", path.display()));
+        let source = Source::peek(path, FileRole::StateMachine).map_err(MigrationError::from)?;
+        let metadata = source
+            .metadata_without_ttls()
+            .map_err(MigrationError::from)?;
+        require_usable(&source, &metadata).map_err(MigrationError::from)?;
+        let applied = metadata
+            .last_applied
+            .ok_or_else(|| mismatch("has no entry"))?;
+        let purged = self.stored.purged;
+        let at_purged = purged.filter(|it| it.index == applied.index);
+        let mut compared = LogAndState {
+            applied: Some(applied),
+            cluster: metadata.cluster_id().map(str::to_owned),
+            purged,
+            last: self.last(),
+            at_applied: self.entry(applied.index)?.map(|it| it.log_id).or(at_purged),
+            identity: self.identity(),
+            ..LogAndState::default()
+        };
+        compared.differing_entry = last_writes::first_differing(
+            &compared,
+            metadata.accepted_at(),
+            &|index| self.entry(index),
+            &|key, value| Ok(source.get(key)?.as_deref() != value),
+        )?;
+        let index = applied.index;
+        match compared.mismatch(Backend::Sqlite) {
+            Some(LogMismatch::StateTooOld { purged, .. }) => Err(mismatch(&format!(
+                "ends with entry {index}, and the Raft log begins after entry {}",
+                purged.index
+            ))),
+            Some(LogMismatch::LogEndsEarly { .. }) => Err(mismatch(&format!(
+                "ends with entry {index}, which the Raft log does not have"
+            ))),
+            Some(_) => Err(mismatch(
+                "does not fit the Raft log: it names another cluster, or another history of this one",
+            )),
+            None if self.accepted() >= Some(index) && metadata.accepted_at() < self.accepted() => {
+                Err(mismatch(
+                    "is older than the rows that an operator has accepted",
+                ))
+            }
+            None => Ok(applied),
+        }
+    }
+}

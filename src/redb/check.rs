@@ -1,0 +1,274 @@
+//! Verifies all pages of a redb file, and that its current commit is the one that redb would open.
+//!
+//! redb's recovery changes no row. It chooses a commit, and rebuilds the allocator's state, which a
+//! reader does not need. It takes the newest commit whose pages all match their checksums. If that
+//! has other rows than the commit that the header names, the file is refused, unless the caller has
+//! chosen the earlier commit ([`CommitChoice`]).
+
+use std::fs::File;
+use std::io;
+use std::mem::ManuallyDrop;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+use super::header::{Commit, Header, HeaderError};
+use super::last_commit::{self, LastCommit};
+use super::leaves::{Leaf, Leaves};
+use super::overlay::Overlay;
+use super::tables;
+use super::tree::{self, Scope, TreeError};
+use crate::datafile::reader::unknown_tables::FileRole;
+use crate::fs::{durable, page_cache};
+use crate::os::panics;
+use crate::rows::read_error::{EngineError, SourceError};
+
+/// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
+/// would only drive the pages in use out of the processor's cache.
+const CACHE_BYTES: usize = 512 << 10;
+
+/// So many leaves must be cached for all to count as cached. If one in a thousand is not, reading those at
+/// random takes about as long as the pass that is saved.
+const PROBED_LEAVES: u64 = 1_000;
+
+/// Whether the integrity check reads the leaves of the pairs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeafCheck {
+    Always,
+    /// For a caller that scans all pairs next, which verifies each leaf again. The check is then needed only
+    /// to get the leaves into the cache in sequence.
+    UnlessCached,
+}
+
+/// Which of the two commits in the header of a redb file is read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CommitChoice {
+    /// The newer one. If that is torn, the file is refused.
+    #[default]
+    Last,
+    /// The one before a torn commit. Only the node's other file can show that this loses no write.
+    BeforeTorn,
+}
+
+impl CommitChoice {
+    /// Reads the header of `file`, and the chosen commit in it.
+    pub(crate) fn read(self, path: &Path, file: &File) -> Result<(Header, Commit), SourceError> {
+        let header = Header::read(file).map_err(SourceError::header(path))?;
+        let commit = match self {
+            Self::Last => header.commit().map_err(SourceError::header(path))?,
+            // Without an earlier commit, another program has recovered the file since the choice.
+            Self::BeforeTorn => header
+                .fallback()
+                .ok_or_else(|| SourceError::Changed(path.to_owned()))?,
+        };
+        Ok((header, commit))
+    }
+}
+
+/// The trees of a redb file. They are read through `overlay`, which counts the bytes.
+pub(crate) struct Trees<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) file: &'a File,
+    pub(crate) overlay: &'a Overlay,
+    pub(crate) commit: CommitChoice,
+}
+
+impl Trees<'_> {
+    /// Verifies the checksums, and that the pages form trees.
+    pub(crate) fn verify(&self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
+        let leaves = self.find_leaves(match role {
+            FileRole::StateMachine => tables::KV,
+            FileRole::RaftLog => tables::RAFT_LOG,
+        });
+        let read = leaves.map(|leaves| {
+            // Only a read of an oversized leaf shows the preflight that a row may be too long.
+            let may_skip = leaf_check == LeafCheck::UnlessCached && !leaves.has_oversized();
+            if may_skip && self.are_cached(&leaves) {
+                return Ok(true);
+            }
+            self.read_leaves(&leaves, &mut |_| Ok(()))
+        });
+        // A Raft log was written in key order, so the kernel's own read-ahead is enough for it.
+        let is_scattered = role == FileRole::StateMachine && !self.overlay.fits_into_memory();
+        self.overlay.read_children_ahead(is_scattered);
+        if matches!(read, Ok(Ok(true))) {
+            return Ok(());
+        }
+        self.verify_in_key_order()
+    }
+
+    fn are_cached(&self, leaves: &Leaves) -> bool {
+        let is_cached = |at| page_cache::is_cached(self.file, at);
+        self.overlay.fits_into_memory() && leaves.sample(PROBED_LEAVES).all(is_cached)
+    }
+
+    /// Unlike a pass in file order, this one can tell what is wrong.
+    fn verify_in_key_order(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        self.overlay.read_ahead(&AtomicBool::new(false));
+        let Some(page) = self.first_corrupt_page(&header, &commit)? else {
+            return Ok(());
+        };
+        match self.fallback(&header) {
+            Some(earlier) if self.first_corrupt_page(&header, &earlier)?.is_none() => {
+                match earlier.user_root() == commit.user_root() {
+                    // Only redb's own trees are torn.
+                    true => Ok(()),
+                    false => Err(SourceError::LastCommitDamaged {
+                        path: self.path.to_owned(),
+                        transaction: commit.transaction_id,
+                    }),
+                }
+            }
+            _ => Err(self.error(TreeError::Checksum(page))),
+        }
+    }
+
+    /// The commit that redb would go back to from the one that is read.
+    fn fallback(&self, header: &Header) -> Option<Commit> {
+        match self.commit {
+            CommitChoice::Last => header.fallback(),
+            CommitChoice::BeforeTorn => None,
+        }
+    }
+
+    /// Whether a crash may have left only a part of the current commit.
+    fn may_be_torn(&self) -> bool {
+        !Header::read(self.file).is_ok_and(|header| self.fallback(&header).is_none())
+    }
+
+    /// Fails if a crash has torn the current commit of a state machine. Usually reads only the pages
+    /// that this commit has changed.
+    pub(crate) fn require_not_torn(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let Some(earlier) = self.fallback(&header) else {
+            return Ok(());
+        };
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        match last_commit::examine(&commit, &earlier, header.layout(), &mut read) {
+            Ok(LastCommit::Whole) => Ok(()),
+            _ => self.verify(FileRole::StateMachine, LeafCheck::Always),
+        }
+    }
+
+    /// Whether the last commit changed rows, and is torn. Corruption in the commit before it is found when
+    /// that one is read.
+    pub(crate) fn is_torn(&self) -> Result<bool, SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let earlier = self.fallback(&header);
+        let Some(earlier) = earlier.filter(|it| it.user_root() != commit.user_root()) else {
+            return Ok(false);
+        };
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        match last_commit::examine(&commit, &earlier, header.layout(), &mut read) {
+            Ok(LastCommit::Whole) => Ok(false),
+            Ok(LastCommit::Torn) => Ok(true),
+            Ok(LastCommit::TooLarge) | Err(_) => {
+                Ok(self.first_corrupt_page(&header, &commit)?.is_some())
+            }
+        }
+    }
+
+    /// Tells a torn commit from other corruption, if `error` is a failed checksum: the advice differs.
+    pub(crate) fn explain(&self, error: SourceError) -> SourceError {
+        match error {
+            SourceError::Damaged {
+                source: EngineError::Tree(TreeError::Checksum(_)),
+                ..
+            } if self.may_be_torn() => self.verify_in_key_order().err().unwrap_or(error),
+            error => error,
+        }
+    }
+
+    /// Fails if a newer commit with other rows only seems rolled back: it is whole, so the primary
+    /// flag has flipped.
+    pub(crate) fn require_newest_commit(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let newer = header.rolled_back_commit();
+        let Some(newer) = newer.filter(|newer| newer.user_root() != commit.user_root()) else {
+            return Ok(());
+        };
+        match self.first_corrupt_page(&header, &newer) {
+            Ok(Some(_)) | Err(SourceError::Damaged { .. }) => Ok(()),
+            Ok(None) => Err(SourceError::header(self.path)(HeaderError::StalePrimary {
+                primary: commit.transaction_id,
+                secondary: newer.transaction_id,
+            })),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Verifies all pages but the leaves of `table`, and returns where these are.
+    pub(crate) fn find_leaves(&self, table: &str) -> Result<Leaves, TreeError> {
+        let (header, commit) = self.current_commit().map_err(io::Error::other)?;
+        if !self.overlay.fits_into_memory() {
+            durable::advise_random(self.file);
+        }
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        let prefetch = |at, length| durable::read_ahead(self.file, at, length);
+        tree::walk_to_leaves(&commit, header.layout(), table, &mut read, &prefetch)
+    }
+
+    /// Does [`Leaves::read`] in large reads. If the file fits into memory, they stay cached.
+    pub(crate) fn read_leaves(
+        &self,
+        leaves: &Leaves,
+        sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        durable::advise_sequential(self.file);
+        // The end of a Raft log is read again at once.
+        let stays_cached =
+            self.overlay.fits_into_memory() || leaves.table() == tables::RAFT_LOG.as_bytes();
+        let mut dropped_until = 0;
+        let mut read_once = |at: u64, chunk: &mut [u8]| {
+            // Drop the data that was read from the page cache, in whole chunks: the kernel does not
+            // drop a large page if the range covers only a part of that page.
+            let passed = at - at % durable::COPY_CHUNK;
+            if passed > dropped_until && !stays_cached {
+                durable::drop_cached_range(self.file, dropped_until, passed - dropped_until);
+                dropped_until = passed;
+            }
+            self.overlay.read_at(at, chunk)
+        };
+        leaves.read(&mut read_once, sink)
+    }
+
+    /// Has redb check a verified file of format 3. Returns whether its allocator's state is right.
+    pub(crate) fn check_allocator(&self) -> Result<bool, SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)
+            .map_err(|error| self.error(error))?;
+        let checked = panics::contained(|| {
+            let opened = redb::Builder::new()
+                .set_cache_size(CACHE_BYTES)
+                .create_with_backend(self.overlay.clone());
+            // A database that has panicked is leaked, since it is no longer safe to drop.
+            let mut database = ManuallyDrop::new(opened?);
+            let checked = database.check_integrity();
+            drop(ManuallyDrop::into_inner(database));
+            checked
+        });
+        checked
+            .map_err(EngineError::Panic)
+            .and_then(|checked| checked.map_err(|error| EngineError::Redb(error.into())))
+            .map_err(|error| error.in_file(self.path))
+    }
+
+    fn current_commit(&self) -> Result<(Header, Commit), SourceError> {
+        self.commit.read(self.path, self.file)
+    }
+
+    fn first_corrupt_page(
+        &self,
+        header: &Header,
+        commit: &Commit,
+    ) -> Result<Option<u64>, SourceError> {
+        let mut read = |at, page: &mut [u8]| self.overlay.read_page(at, page);
+        tree::walk(commit, header.layout(), Scope::Everything, &mut read)
+            .map_err(|error| self.error(error))
+    }
+
+    fn error(&self, error: TreeError) -> SourceError {
+        EngineError::Tree(error).in_file(self.path)
+    }
+}

@@ -1,0 +1,33 @@
+//! redb's table of the keys with a ttl, which is made with the first such key.
+
+use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableError};
+
+use super::tables;
+use crate::model::expiry::{Expiries, Expiry};
+
+pub(crate) const TABLE: TableDefinition<'_, &str, Expiry> = TableDefinition::new(tables::EXPIRY);
+
+/// `None` if the table does not exist.
+pub(crate) fn open(
+    read: &ReadTransaction,
+) -> Result<Option<ReadOnlyTable<&'static str, Expiry>>, TableError> {
+    match read.open_table(TABLE) {
+        Err(TableError::TableDoesNotExist(_)) => Ok(None),
+        table => table.map(Some),
+    }
+}
+
+pub(crate) fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> {
+    let mut all = Expiries::new();
+    let rows = open(read)?
+        .map(|table| table.range::<&str>(..))
+        .transpose()?;
+    for row in rows.into_iter().flatten() {
+        let (key, expiry) = row?;
+        // The scan of a corrupt tree could be endless.
+        if all.insert(key.value().to_owned(), expiry.value()).is_some() {
+            return Err(redb::Error::Corrupted("a key has two ttls".into()));
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,24 @@
+//! The tables of a redb state machine (legacy or current) and of the Raft log.
+
+/// Keys and values: `&str` to `&str`.
+pub const KV: &str = "sm_kv";
+/// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it: `&str` to `&[u8]`.
+pub const META: &str = "sm_meta";
+/// Snapshots: `&str` to `&[u8]`. Derived data, and wrong in every legacy file
+/// (the recorded log id is shifted by one byte), so nothing reads it.
+pub const SNAPSHOTS: &str = "snapshots";
+/// In the log's own file: the entries, as [`entry`](crate::model::entry) encodes them: `u64` to `&[u8]`.
+/// Legacy nodes created this table in the state machine too, always empty.
+pub const RAFT_LOG: &str = "raft_log";
+/// In the log's own file: its metadata, such as the vote and the committed and purged positions:
+/// `&str` to `&[u8]`. Legacy nodes created this table in the state machine too, always empty.
+pub const RAFT_META: &str = "raft_meta";
+/// The records of idempotent writes: `u64` to `(&str, &[u8])`. The key is the index of the entry.
+/// The value is the idempotency key and the record, as [`idempotency`](crate::model::idempotency) encodes
+/// it. Made with the first such write; legacy nodes have none.
+pub const IDEMPOTENCY: &str = "aspen_idempotency";
+/// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
+/// rebuilt whenever the rows are copied to a new file.
+pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
+/// The keys with a ttl: `&str` to [`Expiry`](crate::model::expiry::Expiry). Made with the first such key.
+pub(crate) const EXPIRY: &str = "aspen_expiry";

@@ -1,0 +1,93 @@
+//! Digests and the checksum of what a state machine holds, computed row by row.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use super::StateDigests;
+use crate::datafile::reader::{Source, StopScan};
+use crate::model::checksum::RowSum;
+use crate::model::digest::{Digester, RowBatch};
+use crate::model::{expiry, idempotency};
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
+
+/// How a node runs a [scrub](super::StateMachine::scrub).
+#[non_exhaustive]
+pub struct Scrub<'a> {
+    pub(crate) stop: &'a AtomicBool,
+    pub(crate) on_view_taken: &'a mut dyn FnMut(),
+    /// Receive the steps that are done, and the number of all.
+    pub(crate) steps: &'a [AtomicU64; 2],
+    /// Whether rows that do not match the checksum get a new one. The structure must still be intact.
+    pub(crate) accept: bool,
+}
+
+/// Digests the rows of one consistent view of a state machine: all pairs in key order, and all
+/// idempotent writes in the order of the log.
+pub(super) struct Digesting<'a> {
+    /// Called for each row. The scan ends if it returns true.
+    pub(super) step: &'a dyn Fn() -> bool,
+    batch: RowBatch,
+    pairs: Digester,
+    idempotency: Digester,
+    sum: RowSum,
+}
+
+impl<'a> Digesting<'a> {
+    pub(super) fn new(step: &'a dyn Fn() -> bool) -> Self {
+        Self {
+            step,
+            batch: RowBatch::default(),
+            pairs: Digester::default(),
+            idempotency: Digester::default(),
+            sum: RowSum::default(),
+        }
+    }
+
+    pub(super) fn pair(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
+        self.batch.push(key.as_bytes(), value.as_bytes());
+        self.pairs.drain_if_full(&mut self.batch);
+        self.sum += RowSum::pair(key, value);
+        StopScan::when((self.step)())
+    }
+
+    pub(super) fn idempotent(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: &[u8],
+    ) -> Result<(), StopScan> {
+        idempotency::digest(&mut self.idempotency, index, key, record);
+        self.sum += RowSum::idempotent(index, key, record);
+        StopScan::when((self.step)())
+    }
+
+    /// The digests, and the sum of the rows that were added.
+    pub(super) fn finish(mut self, metadata: &Metadata) -> (StateDigests, RowSum) {
+        self.pairs.batch(&self.batch);
+        let digests = StateDigests {
+            last_applied: metadata.last_applied,
+            pairs: self.pairs.finish(),
+            idempotency: self.idempotency.finish(),
+            expiry: expiry::digest(&metadata.expiries),
+        };
+        (digests, self.sum)
+    }
+}
+
+/// The digests of a file that no node has open, and whether it has a running checksum. Fails if its rows
+/// do not match that. Calls `on_pair` for each pair.
+pub(crate) fn digest_file(
+    source: &Source,
+    metadata: &Metadata,
+    on_pair: &dyn Fn(),
+) -> Result<(StateDigests, bool), SourceError> {
+    let mut digesting = Digesting::new(&|| false);
+    source.scan(&mut |key, value| {
+        on_pair();
+        digesting.pair(key, value)
+    })?;
+    let pairs = digesting.sum;
+    source.scan_idempotency(&mut |index, key, record| digesting.idempotent(index, key, record))?;
+    let has_checksum = source.require_checksum(pairs)?;
+    Ok((digesting.finish(metadata).0, has_checksum))
+}

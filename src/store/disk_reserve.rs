@@ -1,0 +1,433 @@
+//! The owner of disk space: decides whether a write may enter the Raft log, and how large the
+//! node's files may grow.
+//!
+//! An entry in the log has to be applied, and the node must still be able to checkpoint, stop and
+//! start. All sizes derive from one `unit` of the volume:
+//!
+//! - *The reserve* is one unit, plus what the node's files can still grow by without new data (see
+//!   `Measurement::of`). With less free space the disk is full: writes that add data are refused.
+//! - Deletes go on in the reserve. Only a quarter of a unit is kept from them, for a stop and a
+//!   start.
+//! - Every write *claims* the most that it can take, until a measurement has seen its
+//!   effect. So neither a burst nor a large value passes between two measurements.
+//!
+//! A query for free space blocks if the file system hangs. So a background thread repeats the
+//! measurement, and the checks before a write use its last result.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::DecimalBytes;
+use parking_lot::Mutex;
+
+use super::StorageError;
+use crate::fs::names::{self, DataDir};
+use crate::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
+use crate::fs::{self, durable};
+use crate::model::entry::{Change, Entry, Payload, Request};
+use crate::os::threads::{self, NoThread};
+use crate::sqlite::PAGE_BYTES;
+
+/// Twice the largest `unit`.
+pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
+/// What is free for a stop and a start, on the smallest volume.
+pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
+/// How often the space is measured.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Too little space to accept a write.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the disk is nearly full: {} has {} free, and writes need {}. No data is lost, and writes resume \
+     once you free some space (df -h)",
+    dir.display(),
+    DecimalBytes(*free),
+    DecimalBytes(*needed)
+)]
+pub struct NoSpace {
+    /// The data directory.
+    pub dir: PathBuf,
+    /// Bytes free.
+    pub free: u64,
+    /// Bytes that must stay free.
+    pub needed: u64,
+}
+
+/// The space of a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Free {
+    /// Free for users other than root.
+    pub free: u64,
+    /// What must stay free: with less, writes that add data are refused.
+    pub reserved: u64,
+    /// The total size.
+    pub size: u64,
+}
+
+/// The pages of a state machine as of its last commit, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pages {
+    /// All pages. A checkpoint makes the file this long.
+    pub(super) all: u64,
+    /// The pages that hold nothing, and are used before the file grows.
+    pub(super) unused: u64,
+    /// The pages in the write-ahead log.
+    pub(super) in_wal: u64,
+    /// Set for redb, which writes each changed page to a new place in its file: the pages that the
+    /// latest deletes have added to the file, and that the next ones reuse.
+    pub(super) spare: Option<u64>,
+}
+
+/// Reads the current [`Pages`], without access to the disk.
+pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
+
+/// The space that a write may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SpaceRequest {
+    pub(crate) bytes: u64,
+    /// Whether it sets a key.
+    pub(crate) adds: bool,
+}
+
+impl SpaceRequest {
+    pub(crate) fn bytes_of(entry: &Entry) -> u64 {
+        match &entry.payload {
+            Payload::Normal(request) => Self::of(request).bytes,
+            Payload::Blank | Payload::Membership(_) => 0,
+        }
+    }
+
+    pub(crate) fn of(request: &Request) -> Self {
+        let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
+        // The bytes go into the Raft log, whose pages may be twice as large, and twice into the
+        // state machine. Each key changes a page of the table and a page of the index.
+        let pages = 2 * (set + deleted) as u64;
+        Self {
+            bytes: 4 * request.bytes() as u64 + pages * u64::from(PAGE_BYTES),
+            adds: set > 0,
+        }
+    }
+}
+
+/// How many keys a write may change.
+pub(crate) fn key_count(request: &Request) -> usize {
+    let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
+    set + deleted
+}
+
+/// How many keys a change sets, and how many it deletes.
+fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) -> (usize, usize) {
+    match change {
+        Change::Set { .. } | Change::CompareAndSet { .. } => (1, 0),
+        Change::SetMulti { pairs } => (pairs.len(), 0),
+        Change::Delete { .. } => (0, 1),
+        Change::Batch { set, delete } => (set.len(), delete.len()),
+        Change::Transaction(it) => (it.set.len(), it.delete.len()),
+        Change::Expire { keys } => (0, keys.len()),
+        Change::Idempotent(wrapped) => of_wrapped(wrapped),
+        Change::Name { .. } | Change::Level { .. } => (0, 0),
+    }
+}
+
+/// Why a write gets no space now.
+#[derive(Debug)]
+pub(crate) enum SpaceShortage {
+    /// It will not fit until an operator acts.
+    Full(NoSpace),
+    /// It fits once the writes under way are measured.
+    Claimed(NoSpace),
+    /// It fits once SQLite's write-ahead log is empty.
+    InWal(NoSpace),
+}
+
+/// The space of writes that are under way. Drop it once they are applied.
+pub(crate) struct Claim<'a> {
+    space: &'a Space,
+    bytes: u64,
+    /// How many of the writes it is for, from the first on.
+    pub(crate) writes: usize,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut ledger = self.space.ledger.lock();
+        ledger.claimed -= self.bytes;
+        ledger.unmeasured += self.bytes;
+    }
+}
+
+/// The volume and the node's files at one moment.
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    space: Free,
+    /// What new writes can take without keeping the node from a checkpoint, a stop or a start.
+    room: u64,
+    in_wal: u64,
+    /// The disk usage of the Raft log's file.
+    log: u64,
+}
+
+impl Measurement {
+    fn take(dir: &DataDir, pages: Pages) -> Option<Self> {
+        let metadata = |path: &Path| durable::metadata(path).ok();
+        let length = |path: &Path| metadata(path).map_or(0, |metadata| metadata.len());
+        let (database, log) = (dir.sqlite(), dir.raft_log());
+        let [wal, ..] = names::sqlite_companions(&database);
+        let files = Files {
+            database: length(&database),
+            wal: length(&wal),
+            log: metadata(&log).map_or(0, |metadata| metadata.blocks() * 512),
+            log_wal: length(&names::raft_log_wal(&log)),
+        };
+        let (free, size) = volume(dir.path())?;
+        Some(Self::of(free, size, files, pages))
+    }
+
+    /// The files can still grow by this much:
+    ///
+    /// - SQLite's write-ahead log, up to the unit at which a checkpoint begins. In its place redb
+    ///   needs new pages for two batches of deletes, before it reuses those of the first.
+    /// - The state machine, by what that checkpoint adds, less the pages that it can reuse.
+    /// - The Raft log, by the content of its own write-ahead log.
+    fn of(free: u64, size: u64, files: Files, pages: Pages) -> Self {
+        let unit = unit(size);
+        let pending = pages.all.saturating_sub(files.database);
+        let (scratch, scratch_limit) = match pages.spare {
+            None => (files.wal, unit),
+            Some(spare) => (spare, unit.max(3 * MIN_UNIT_BYTES)),
+        };
+        let growth = scratch_limit.saturating_sub(scratch)
+            + pending.max(unit.saturating_sub(pages.unused))
+            + files.log_wal;
+        let usable = free + scratch.saturating_sub(pages.in_wal);
+        Self {
+            space: Free {
+                free,
+                reserved: unit + growth,
+                size,
+            },
+            room: usable.saturating_sub(pending + files.log_wal + floor(size)),
+            in_wal: pages.in_wal,
+            log: files.log,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.space.free < self.space.reserved
+    }
+
+    /// What a write must leave of the room: one that adds data leaves a unit for deletes.
+    fn left_by(&self, adds: bool) -> u64 {
+        u64::from(adds) * unit(self.space.size)
+    }
+}
+
+/// The sizes of the node's files.
+#[derive(Clone, Copy, Default)]
+struct Files {
+    database: u64,
+    wal: u64,
+    log: u64,
+    log_wal: u64,
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    /// `None` if the file system cannot be queried or does not know its size. Every write is then
+    /// allowed: if the file system is broken, it fails with a more precise error.
+    latest: Option<Measurement>,
+    /// The claims of the writes that are under way.
+    claimed: u64,
+    /// The claims that have ended since the latest measurement began.
+    unmeasured: u64,
+}
+
+/// The space of a data directory's file system, as it was a moment ago.
+#[derive(Debug)]
+pub struct Space {
+    dir: DataDir,
+    ledger: Mutex<Ledger>,
+}
+
+impl Space {
+    /// Checks `dir` now, and then ten times a second until the returned value is dropped. `pages` are
+    /// those of the state machine.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub(crate) fn watch_with(dir: &Path, pages: PageGauge) -> Result<Arc<Self>, NoThread> {
+        let space = Arc::new(Self {
+            dir: DataDir::new(dir),
+            ledger: Mutex::default(),
+        });
+        space.measure(&pages);
+        let watched = Arc::downgrade(&space);
+        threads::start("space", move || {
+            loop {
+                std::thread::sleep(POLL_INTERVAL);
+                match watched.upgrade() {
+                    Some(space) => space.measure(&pages),
+                    None => return,
+                }
+            }
+        })?;
+        Ok(space)
+    }
+
+    fn measure(&self, pages: &PageGauge) {
+        let ended = self.ledger.lock().unmeasured;
+        let latest = Measurement::take(&self.dir, pages());
+        let mut ledger = self.ledger.lock();
+        ledger.latest = latest;
+        ledger.unmeasured -= ended;
+    }
+
+    /// Checks whether writes that add data may enter the Raft log.
+    ///
+    /// # Errors
+    /// When the file system has less than its reserve free.
+    pub fn check(&self) -> Result<(), NoSpace> {
+        match self.ledger.lock().latest {
+            Some(now) if now.is_full() => Err(self.no_space(&now, now.space.reserved)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a part of the reserve is left for deletes. Another program may have taken all of it.
+    pub(crate) fn takes_deletes(&self) -> bool {
+        let latest = self.ledger.lock().latest;
+        latest.is_none_or(|now| now.room > 0 && now.space.free > floor(now.space.size))
+    }
+
+    fn no_space(&self, now: &Measurement, needed: u64) -> NoSpace {
+        NoSpace {
+            dir: self.dir().to_owned(),
+            free: now.space.free,
+            needed,
+        }
+    }
+
+    /// Claims space for as many of the writes as fit, from the first on. Fails if that is none.
+    pub(crate) fn claim(
+        &self,
+        space_requests: &[SpaceRequest],
+    ) -> Result<Claim<'_>, SpaceShortage> {
+        let mut ledger = self.ledger.lock();
+        let (mut bytes, mut writes) = (0, 0);
+        for space_request in space_requests {
+            let taken = ledger.claimed + ledger.unmeasured + bytes;
+            match ledger
+                .latest
+                .and_then(|now| self.shortage(&now, *space_request, taken))
+            {
+                None => (bytes, writes) = (bytes + space_request.bytes, writes + 1),
+                Some(shortage) if writes == 0 => return Err(shortage),
+                Some(_) => break,
+            }
+        }
+        ledger.claimed += bytes;
+        Ok(Claim {
+            space: self,
+            bytes,
+            writes,
+        })
+    }
+
+    fn shortage(
+        &self,
+        now: &Measurement,
+        space_request: SpaceRequest,
+        taken: u64,
+    ) -> Option<SpaceShortage> {
+        if space_request.adds && now.is_full() {
+            return Some(SpaceShortage::Full(self.no_space(now, now.space.reserved)));
+        }
+        let needed = space_request.bytes + now.left_by(space_request.adds);
+        let missing = (taken + needed).checked_sub(now.room)?;
+        let full = self.no_space(now, now.space.free + missing);
+        Some(match needed {
+            needed if needed < now.room => SpaceShortage::Claimed(full),
+            needed if needed < now.room + now.in_wal => SpaceShortage::InWal(full),
+            _ => SpaceShortage::Full(full),
+        })
+    }
+
+    /// Whether a follower may take these writes beside those that are still `unapplied`. The leader has
+    /// accepted them, so their size alone must not keep them out for ever.
+    pub(crate) fn admits_replicated(
+        &self,
+        space_requests: &[SpaceRequest],
+        unapplied: u64,
+    ) -> bool {
+        let ledger = self.ledger.lock();
+        let adds = space_requests
+            .iter()
+            .any(|space_request| space_request.adds);
+        let taken = ledger.unmeasured + unapplied;
+        ledger
+            .latest
+            .is_none_or(|now| taken + now.left_by(adds) < now.room)
+    }
+
+    /// For writes that a follower has applied.
+    pub(crate) fn count_until_measured(&self, bytes: u64) {
+        self.ledger.lock().unmeasured += bytes;
+    }
+
+    /// The most that the Raft log should keep: a quarter of the free space. Its file seldom
+    /// shrinks, so a quarter of that file stays in any case.
+    pub(crate) fn most_for_log(&self) -> u64 {
+        let latest = self.ledger.lock().latest;
+        latest.map_or(u64::MAX, |now| now.space.free.max(now.log) / 4)
+    }
+
+    /// The directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Whether at least twice the reserve is free; also true if the free space is unknown. A node
+    /// needs this margin to take over as leader. With less, it would soon have to refuse writes.
+    #[must_use]
+    pub fn is_ample(&self) -> bool {
+        self.free()
+            .is_none_or(|space| space.free >= 2 * space.reserved)
+    }
+
+    /// The result of the last query; `None` if the query failed, or the file system does not know
+    /// its size.
+    #[must_use]
+    pub fn free(&self) -> Option<Free> {
+        self.ledger.lock().latest.map(|now| now.space)
+    }
+}
+
+/// What a stop and a start need, with a margin.
+fn floor(size: u64) -> u64 {
+    unit(size) / 4
+}
+
+/// The length at which SQLite's write-ahead log in `dir` is checkpointed. On a large volume, it is
+/// long enough that a page that is written again and again is copied once, and short enough to be
+/// read quickly after a crash.
+pub(super) fn checkpoint_threshold(dir: &Path) -> u64 {
+    unit(volume(dir).map_or(u64::MAX, |(_, size)| size))
+}
+
+/// Fails unless `bytes` can be written to the file `path`, and the node can still stop and start.
+pub(crate) fn require_room(path: &Path, bytes: u64) -> Result<(), StorageError> {
+    match volume(durable::parent(path)) {
+        Some((free, size)) if free < bytes + floor(size) => Err(StorageError::NoRoom {
+            dir: durable::parent(path).to_owned(),
+            needed: bytes + floor(size),
+            free,
+        }),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

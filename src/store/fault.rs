@@ -1,0 +1,111 @@
+//! What an error of a backend means for the node. SQLite and redb share these rules.
+
+use nix::libc;
+use rusqlite::ffi;
+
+use super::StorageError;
+use crate::fs::durable;
+use crate::model::raft_metadata::RecordError;
+use crate::os::exit::Exit;
+use crate::redb::open;
+use crate::rows::read_error::SourceError;
+use crate::rows::write_error::TargetError;
+use crate::sqlite::read::SqliteError;
+use crate::sqlite::{self, OpenError};
+
+/// The meaning of an error, with its cause.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// The file does not hold what the node has written.
+    Corruption(String),
+    /// The disk has failed an access, and the next one may succeed.
+    MayPass(String),
+    /// The same operation succeeds once there is space.
+    Full,
+}
+
+impl StorageError {
+    /// Whether the only cause is a lack of space: the same operation may succeed later.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.fault() == Some(Fault::Full)
+    }
+
+    /// What is wrong with the file, if its content is wrong or the disk cannot read it.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        match self.fault()? {
+            Fault::Corruption(cause) | Fault::MayPass(cause) => Some(cause),
+            Fault::Full => None,
+        }
+    }
+
+    /// Whether a copy has failed its verification. That says nothing about the node's own file.
+    pub(crate) fn is_refused_copy(&self) -> bool {
+        matches!(self, Self::Copy(error) if error.exit() == Exit::Data)
+    }
+
+    pub(super) fn has_wrong_content(&self) -> bool {
+        matches!(self.fault(), Some(Fault::Corruption(_)))
+    }
+
+    /// `None` for what is no fault of the file or its disk, such as a lock or a stop. The source of a
+    /// live migration has its own remedy, and is left out, too.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        if self.io().is_some_and(durable::is_full) {
+            return Some(Fault::Full);
+        }
+        let cause = match self {
+            Self::NoRoom { .. } => return Some(Fault::Full),
+            Self::Copy(TargetError::Sqlite { source, .. }) => {
+                return sqlite::is_full(source).then_some(Fault::Full);
+            }
+            Self::Sqlite { source, .. } | Self::Open(OpenError::Sqlite { source, .. }) => {
+                return of_sqlite(source);
+            }
+            Self::Source(SourceError::Sqlite(SqliteError::Read { source, .. })) => {
+                return of_sqlite(source).filter(|fault| *fault != Fault::Full);
+            }
+            Self::Redb { source, .. } | Self::OpenRedb { source, .. } => return of_redb(source),
+            Self::Open(OpenError::NoTable { table, .. }) | Self::NoTable { table, .. } => {
+                format!("it has no table {table}")
+            }
+            Self::Source(SourceError::SqliteDamaged { complaint, .. }) => {
+                complaint.replace('\n', " ")
+            }
+            Self::Source(SourceError::Sqlite(SqliteError::Row {
+                row, column, found, ..
+            })) => format!("the {column} in row {row} is {found}"),
+            Self::Record(error @ RecordError::Damaged { .. })
+            | Self::Source(SourceError::Record {
+                source: error @ RecordError::Damaged { .. },
+                ..
+            }) => error.to_string(),
+            _ => return None,
+        };
+        Some(Fault::Corruption(cause))
+    }
+}
+
+fn of_sqlite(error: &rusqlite::Error) -> Option<Fault> {
+    if sqlite::is_full(error) {
+        return Some(Fault::Full);
+    }
+    let cause = error.to_string();
+    if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_READ) {
+        return Some(Fault::MayPass(cause));
+    }
+    sqlite::shows_corruption(error).then_some(Fault::Corruption(cause))
+}
+
+fn of_redb(error: &redb::Error) -> Option<Fault> {
+    let cause = error.to_string();
+    match error {
+        redb::Error::Io(io) if io.raw_os_error() == Some(libc::EIO) => Some(Fault::MayPass(cause)),
+        // Another thread has met the error itself. The backend opens the file again.
+        redb::Error::PreviousIo => Some(Fault::MayPass(cause)),
+        redb::Error::Corrupted(_) | redb::Error::Io(_) => {
+            (open::exit(error) == Exit::Data).then_some(Fault::Corruption(cause))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,296 @@
+//! Two layers that read as one state machine: the source, and above it the changes since.
+//!
+//! The changes can outgrow memory, so they are in a scratch SQLite file. It has the tables of a
+//! state machine, and the value NULL is a tombstone. The file is never synced and never opened
+//! again: each start makes it anew from the Raft log. The records of idempotent writes are bounded,
+//! so they are all copied into it, and so are the ttls.
+
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+
+use crate::datafile::reader::{CheckedPairs, StopScan};
+use crate::fs::{durable, names};
+use crate::migration::live::LiveSource;
+use crate::model::entry::Entry;
+use crate::model::expiry::{Expiries, Expiry};
+use crate::model::idempotency::{IdempotencyRecord, Recollection};
+use crate::model::raft_metadata::{self, LogId};
+use crate::rows::read_error::SourceError;
+use crate::sqlite;
+use crate::sqlite::expiry::{self, ExpiryTable};
+use crate::store::apply::{self, Rows};
+use crate::store::pagination::{self, Collector};
+use crate::store::sqlite::pool::Pool;
+use crate::store::sqlite::read::{GET, in_read_transaction, last_applied, recall};
+use crate::store::sqlite::write::Statements;
+use crate::store::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
+
+/// A write-ahead log lets reads go on beside a write, and its rollback needs no disk space.
+const SETUP: &str = "\
+PRAGMA synchronous = OFF;
+PRAGMA journal_mode = WAL;
+PRAGMA journal_size_limit = 8000000;
+PRAGMA cache_size = -16384;
+PRAGMA busy_timeout = 100;
+CREATE TABLE state_machine_kv(key TEXT PRIMARY KEY, value TEXT);
+CREATE TABLE state_machine_meta(key TEXT PRIMARY KEY, value BLOB NOT NULL);";
+/// Reads that overlap keep SQLite from reusing the write-ahead log. At this length, the writer
+/// waits for them.
+const LONG_WAL_BYTES: u64 = 32 << 20;
+/// Few, because the copy's own readers are open at the same time, and descriptors are budgeted.
+const READERS: u32 = 4;
+
+pub(super) struct Layers {
+    source: CheckedPairs,
+    path: PathBuf,
+    readers: Pool,
+    writer: Mutex<Connection>,
+}
+
+/// Which layer has failed.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+enum LayerError {
+    Source(#[from] SourceError),
+    Changes(#[from] rusqlite::Error),
+}
+
+impl LayerError {
+    fn into_storage(self, operation: &'static str, changes: &Path) -> StorageError {
+        match self {
+            Self::Source(error) => error.into(),
+            Self::Changes(error) => StorageError::sqlite(operation, changes, error),
+        }
+    }
+}
+
+impl Layers {
+    /// Makes the scratch file at `path`.
+    pub(super) fn create(source: LiveSource, path: PathBuf) -> Result<Self, StorageError> {
+        drop(durable::create_new(&path)?);
+        let writer = set_up(&source, &path).map_err(|error| error.into_storage("make", &path))?;
+        Ok(Self {
+            source: source.pairs,
+            readers: Pool::new(&path, READERS)?,
+            writer: Mutex::new(writer),
+            path,
+        })
+    }
+
+    pub(super) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.readers.read(|changes| recall(changes, key, after))
+    }
+
+    pub(super) fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.readers.read(expiry::read_all)
+    }
+
+    pub(super) fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
+        let work = |changes: &Connection| -> Result<_, LayerError> {
+            let expiries = ExpiryTable::of(changes)?;
+            query.run(
+                last_applied(changes)?,
+                |keys| pagination::values(keys, |key| get(changes, &self.source, key)),
+                |range| scan(changes, &self.source, range),
+                |key| Ok(expiries.get(key)?),
+            )
+        };
+        let in_one_view = |changes: &_| in_read_transaction(changes, || Ok(work(changes)));
+        let read = self.readers.read(in_one_view)?;
+        read.map_err(|error| error.into_storage("read", &self.path))
+    }
+
+    /// Applies all entries, or none.
+    pub(super) fn apply(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        let applied = (|| {
+            let mut writer = self.writer.lock();
+            let changes = writer.transaction()?;
+            let mut rows = LayeredRows {
+                source: &self.source,
+                changes: &changes,
+                statements: Statements::prepare(&changes)?,
+            };
+            let outcomes = apply::apply(&mut rows, entries)?;
+            drop(rows);
+            set_last_applied(&changes, entries.last().map(|last| last.log_id))?;
+            changes.commit()?;
+            Ok(outcomes)
+        })();
+        applied.map_err(|error: LayerError| error.into_storage("write", &self.path))
+    }
+
+    /// Another attempt would otherwise migrate other data than is served.
+    pub(super) fn require_own_source(&self) -> Result<(), StorageError> {
+        match self.source.is_overwritten() {
+            true => Err(StorageError::Overwritten(self.source.path.clone())),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn shorten_wal(&self) {
+        let [wal, ..] = names::sqlite_companions(&self.path);
+        if durable::metadata(&wal).is_ok_and(|wal| wal.len() > LONG_WAL_BYTES) {
+            // After a failure, the next batch tries again.
+            let _ = (self.writer.lock()).pragma_update(None, "wal_checkpoint", "RESTART");
+        }
+    }
+
+    /// Releases the source, and removes the scratch file. The next start removes what is left.
+    pub(super) fn discard(self) {
+        drop((self.readers, self.writer));
+        let _ = discard_snapshot(&self.path);
+    }
+}
+
+fn set_up(source: &LiveSource, path: &Path) -> Result<Connection, LayerError> {
+    let mut writer = sqlite::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    // So it may be dropped on any thread.
+    writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    writer.execute_batch(SETUP)?;
+    writer.execute_batch(sqlite::IDEMPOTENCY_SCHEMA)?;
+    let changes = writer.transaction()?;
+    let mut insert = changes.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
+    let mut inserted = Ok(0);
+    source.source.scan_idempotency(&mut |index, key, record| {
+        inserted = insert.execute((sqlite::log_index(index), key, record));
+        StopScan::when(inserted.is_err())
+    })?;
+    inserted?;
+    drop(insert);
+    let metadata = source.source.metadata()?;
+    expiry::insert_all(&changes, &metadata.expiries)?;
+    set_last_applied(&changes, metadata.last_applied)?;
+    changes.commit()?;
+    Ok(writer)
+}
+
+fn set_last_applied(changes: &Connection, last: Option<LogId>) -> rusqlite::Result<()> {
+    if last.is_some() {
+        let record = raft_metadata::encode_last_applied(last)
+            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+        let mut set = changes.prepare_cached("REPLACE INTO state_machine_meta VALUES (?1, ?2)")?;
+        set.execute((raft_metadata::LAST_APPLIED, record))?;
+    }
+    Ok(())
+}
+
+fn get(
+    changes: &Connection,
+    source: &CheckedPairs,
+    key: &str,
+) -> Result<Option<String>, LayerError> {
+    let mut select = changes.prepare_cached(GET)?;
+    match select.query_row([key], |row| row.get(0)).optional()? {
+        Some(value_or_tombstone) => Ok(value_or_tombstone),
+        None => Ok(source.get(key)?),
+    }
+}
+
+/// Merges the layers in key order.
+fn scan(
+    changes: &Connection,
+    source: &CheckedPairs,
+    range: &Range,
+) -> Result<PairPage, LayerError> {
+    let first = match Collector::start(range) {
+        // No text lies between these two.
+        Bound::Excluded(after) => format!("{after}\0"),
+        _ => range.prefix.clone(),
+    };
+    let sql = "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key";
+    let mut select = changes.prepare_cached(sql)?;
+    let mut changes = select.query_map([&first], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let mut change: Option<(String, Option<String>)> = changes.next().transpose()?;
+    let mut page = Collector::new(range);
+    // Offers the changes up to a pair of the source, and then that pair unless it has changed.
+    // `None` is the end of the source. Returns whether the page takes more.
+    let mut offer = |old: Option<(&str, &str)>| -> rusqlite::Result<bool> {
+        while let Some((key, value)) = change.take_if(|new| old.is_none_or(|old| *new.0 <= *old.0))
+        {
+            change = changes.next().transpose()?;
+            let takes_more = match value {
+                Some(value) => page.offer(&key, &value),
+                None => key.starts_with(&range.prefix),
+            };
+            if !takes_more || old.is_some_and(|old| old.0 == key) {
+                return Ok(takes_more);
+            }
+        }
+        Ok(old.is_some_and(|(key, value)| page.offer(key, value)))
+    };
+    let mut takes_more = Ok(true);
+    let scanned = source.scan(&first, &mut |key, value| {
+        takes_more = offer(Some((key, value)));
+        StopScan::when(!matches!(takes_more, Ok(true)))
+    });
+    scanned.map_err(|error| source.locate(error, &first, &range.prefix))?;
+    if takes_more? {
+        offer(None)?;
+    }
+    Ok(page.finish())
+}
+
+/// Both layers, inside the transaction of the changes.
+struct LayeredRows<'a> {
+    source: &'a CheckedPairs,
+    changes: &'a Connection,
+    statements: Statements<'a>,
+}
+
+impl Rows for LayeredRows<'_> {
+    type Error = LayerError;
+
+    fn get(&mut self, key: &str) -> Result<Option<String>, LayerError> {
+        get(self.changes, self.source, key)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), LayerError> {
+        Ok(self.statements.set(key, value)?)
+    }
+
+    fn delete(&mut self, key: &str) -> Result<bool, LayerError> {
+        let existed = self.get(key)?.is_some();
+        if existed {
+            let tombstone = "REPLACE INTO state_machine_kv VALUES (?1, NULL)";
+            self.changes.prepare_cached(tombstone)?.execute([key])?;
+        }
+        Ok(existed)
+    }
+
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, LayerError> {
+        Ok(self.statements.expiry(key)?)
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), LayerError> {
+        Ok(self.statements.set_expiry(key, expiry)?)
+    }
+
+    fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {
+        Ok(self.statements.find_record(key)?)
+    }
+
+    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {
+        Ok(self.statements.oldest()?)
+    }
+
+    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {
+        Ok(self.statements.newest()?)
+    }
+
+    fn insert_record(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> Result<(), LayerError> {
+        Ok(self.statements.insert_record(index, key, record)?)
+    }
+
+    fn remove_record(&mut self, index: u64) -> Result<(), LayerError> {
+        Ok(self.statements.remove_record(index)?)
+    }
+}

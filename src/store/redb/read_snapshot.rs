@@ -1,0 +1,113 @@
+//! One view of all data, for a digest or a copy. Its pages are checked before redb reads a row: a
+//! copy would give a wrong row a new checksum.
+
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redb::ReadableTableMetadata as _;
+
+use super::scan::{Row, each_row, metadata_records};
+use super::{KV, RedbBackend};
+use crate::fs::{durable, page_cache};
+use crate::redb::expiry;
+use crate::redb::open::contained;
+use crate::redb::pinned::PinnedCommit;
+use crate::rows::metadata::Metadata;
+use crate::rows::stream::RowSender;
+use crate::store::StorageError;
+use crate::store::backend::ReadSnapshot;
+use crate::store::digest::Digesting;
+
+pub(super) struct RedbView<'a> {
+    backend: &'a RedbBackend,
+    pub(super) commit: PinnedCommit,
+}
+
+impl RedbBackend {
+    /// The caller keeps the file from being replaced.
+    pub(super) fn view(&self) -> Result<RedbView<'_>, StorageError> {
+        let commit = self.with("read", |database| {
+            let _no_commit = self.writing.lock();
+            let file = self.file.lock().file().try_clone()?;
+            let length = file.metadata()?.len();
+            let pages = move |at, page: &mut [u8]| file.read_exact_at(page, at);
+            PinnedCommit::new(database, Arc::new(pages), length)
+        })?;
+        Ok(RedbView {
+            backend: self,
+            commit,
+        })
+    }
+}
+
+impl RedbView<'_> {
+    pub(super) fn read<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, redb::Error>,
+    ) -> Result<T, StorageError> {
+        contained(work).map_err(|source| self.backend.failed("read", source))
+    }
+
+    /// Sends all pairs, then all idempotent writes, until the receiver ends.
+    pub(super) fn send_rows(
+        &self,
+        metadata: &Metadata,
+        sender: &mut RowSender<'_>,
+    ) -> Result<(), StorageError> {
+        self.read(|| {
+            self.commit
+                .verify(&|| self.backend.stop.load(Ordering::Relaxed))
+        })?;
+        self.read(|| {
+            each_row(&self.commit.read, |row| match row {
+                Row::Pair(key, value) => sender.row(key, value).is_ok(),
+                Row::Idempotent(index, key, record) => {
+                    sender.idempotent(index, key, record).is_ok()
+                }
+            })
+        })?;
+        match sender.sum() {
+            Some(rows) => Ok(metadata.require_checksum(&self.backend.path, rows)?),
+            None => Ok(()),
+        }
+    }
+}
+
+impl ReadSnapshot for RedbView<'_> {
+    fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn metadata(&self) -> Result<Metadata, StorageError> {
+        let mut metadata = Metadata::new(self.read(|| metadata_records(&self.commit.read))?)?;
+        metadata.expiries = self.read(|| expiry::read_all(&self.commit.read))?;
+        Ok(metadata)
+    }
+
+    fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool {
+        let path = &self.backend.path;
+        match (durable::open(path), page_cache::open_direct(path)) {
+            (Ok(cached), Some(direct)) => page_cache::drop_stale(&cached, &direct, stopped),
+            _ => false,
+        }
+    }
+
+    fn steps(&self) -> Result<u64, StorageError> {
+        self.read(|| Ok(self.commit.read.open_table(KV)?.len()?.saturating_mul(2)))
+    }
+
+    /// Every scan does that.
+    fn check_structure(&self, _: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError> {
+        self.read(|| self.commit.verify(digesting.step))?;
+        let take = |row: Row<'_>| match row {
+            Row::Pair(key, value) => digesting.pair(key, value).is_ok(),
+            Row::Idempotent(index, key, record) => digesting.idempotent(index, key, record).is_ok(),
+        };
+        self.read(|| each_row(&self.commit.read, take))
+    }
+}

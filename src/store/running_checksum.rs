@@ -1,0 +1,148 @@
+//! Keeps a file's [checksum](crate::model::checksum) in step with its rows, for both backends.
+//!
+//! The hash of an old row is taken from the row as it is read. So a write over a corrupt row does
+//! not heal the sum: a condition may have been decided by that row.
+
+use super::apply::{Effect, Rows, apply};
+use super::compaction::ChangedRecords;
+use crate::model::checksum::{CHECKSUM, Checksum, Coverage, RowSum};
+use crate::model::entry::Entry;
+use crate::model::expiry::Expiry;
+use crate::model::idempotency::IdempotencyRecord;
+use crate::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
+use crate::os::panics::assert_invariant;
+
+/// The rest of what a file has in its open transaction.
+pub(super) trait StoredRows: Rows {
+    fn metadata(&mut self, name: &str) -> Result<Option<Vec<u8>>, Self::Error>;
+    fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), Self::Error>;
+    /// The hash of the idempotent write of the entry at `index`, as it is stored.
+    fn sum_of_record(&mut self, index: u64) -> Result<RowSum, Self::Error>;
+    fn corrupt(error: RecordError) -> Self::Error;
+}
+
+/// Applies entries, and sets the metadata `records` and the checksum.
+pub(super) fn commit<R: StoredRows>(
+    rows: &mut R,
+    entries: &[Entry],
+    records: &ChangedRecords,
+) -> Result<Vec<Effect>, R::Error> {
+    assert_invariant(
+        entries.is_empty() || records.iter().any(|(name, _)| *name == LAST_APPLIED),
+        "the position changes with the rows",
+    );
+    let mut checksum = stored(rows)?;
+    let sum = &mut checksum.sum;
+    let effects = apply(&mut Summed { rows, sum }, entries)?;
+    for (name, record) in records {
+        if RowSum::covers(name) {
+            let old = rows.metadata(name)?.map(|old| RowSum::record(name, &old));
+            *sum += RowSum::record(name, record) - old.unwrap_or_default();
+        }
+        rows.set_metadata(name, record)?;
+    }
+    checksum.position = entries.last().map(|last| last.log_id).or(checksum.position);
+    rows.set_metadata(CHECKSUM, &checksum.encode())?;
+    Ok(effects)
+}
+
+/// What makes a checksum whole.
+#[derive(Clone, Copy)]
+pub(super) struct Correction {
+    /// What it lacked in some earlier view of the file.
+    pub(super) lacking: RowSum,
+    /// Whether an operator has accepted rows that the Raft log may not lead to.
+    pub(super) is_accepted: bool,
+}
+
+pub(super) fn correct<R: StoredRows>(rows: &mut R, correction: Correction) -> Result<(), R::Error> {
+    let mut checksum = stored(rows)?;
+    checksum.sum += correction.lacking;
+    checksum.coverage = Coverage::Whole;
+    if let Some(position) = checksum.position.filter(|_| correction.is_accepted) {
+        rows.set_metadata(ACCEPTED_AT, &position.index.to_le_bytes())?;
+    }
+    rows.set_metadata(CHECKSUM, &checksum.encode())
+}
+
+fn stored<R: StoredRows>(rows: &mut R) -> Result<Checksum, R::Error> {
+    let position = match rows.metadata(LAST_APPLIED)? {
+        Some(record) => raft_metadata::last_applied(&record).map_err(R::corrupt)?,
+        None => None,
+    };
+    Ok(Checksum::of(rows.metadata(CHECKSUM)?.as_deref(), position))
+}
+
+/// Rows whose every change goes into a sum.
+struct Summed<'a, R> {
+    rows: &'a mut R,
+    sum: &'a mut RowSum,
+}
+
+impl<R: StoredRows> Summed<'_, R> {
+    fn subtract_pair(&mut self, key: &str) -> Result<(), R::Error> {
+        let old = self.rows.get(key)?.map(|old| RowSum::pair(key, &old));
+        *self.sum -= old.unwrap_or_default();
+        Ok(())
+    }
+}
+
+impl<R: StoredRows> Rows for Summed<'_, R> {
+    type Error = R::Error;
+
+    fn get(&mut self, key: &str) -> Result<Option<String>, R::Error> {
+        self.rows.get(key)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), R::Error> {
+        self.subtract_pair(key)?;
+        *self.sum += RowSum::pair(key, value);
+        self.rows.set(key, value)
+    }
+
+    fn delete(&mut self, key: &str) -> Result<bool, R::Error> {
+        self.subtract_pair(key)?;
+        self.rows.delete(key)
+    }
+
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, R::Error> {
+        self.rows.expiry(key)
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), R::Error> {
+        let old = self.rows.expiry(key)?;
+        if old == expiry {
+            return Ok(());
+        }
+        let sum = |it: Option<Expiry>| it.map(|it| RowSum::expiry(key, it)).unwrap_or_default();
+        *self.sum += sum(expiry) - sum(old);
+        self.rows.set_expiry(key, expiry)
+    }
+
+    fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, R::Error> {
+        self.rows.find_record(key)
+    }
+
+    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, R::Error> {
+        self.rows.oldest()
+    }
+
+    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, R::Error> {
+        self.rows.newest()
+    }
+
+    fn insert_record(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> Result<(), R::Error> {
+        *self.sum += RowSum::idempotent(index, key, &record.encode().map_err(R::corrupt)?);
+        self.rows.insert_record(index, key, record)
+    }
+
+    fn remove_record(&mut self, index: u64) -> Result<(), R::Error> {
+        *self.sum -= self.rows.sum_of_record(index)?;
+        self.rows.remove_record(index)
+    }
+}

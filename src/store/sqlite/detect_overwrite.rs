@@ -1,0 +1,144 @@
+//! Notices that another program has put other content into the database while the node uses it.
+//!
+//! The file keeps its name and its inode, so the check of the data directory sees nothing. A
+//! program can overwrite the file in two ways:
+//!
+//! - Through SQLite, as `.restore` in its shell does. Then the last applied entry in the database
+//!   differs from the one that the node remembers, or the pages have gained or lost their reserved bytes.
+//! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and
+//!   in the write-ahead log. But the [count of applied entries](wal_matches_database) in the file's
+//!   header goes back, or jumps above the highest count that this node has written. Or the file is
+//!   no longer in WAL mode, or is too short to have a header.
+//!
+//! Invariant: after such a change the node neither commits nor checkpoints. Both would mix pages of
+//! two states. The next start applies the missing entries from the Raft log, or fails.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use rusqlite::Connection;
+
+use super::SharedDatabase;
+use crate::model::checksum::Coverage;
+use crate::model::raft_metadata::LogId;
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
+use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
+use crate::sqlite::{self, Access, wal_matches_database};
+use crate::store::StorageError;
+
+/// What the open database may contain.
+pub(super) struct ExpectedContents {
+    path: PathBuf,
+    file: Arc<File>,
+    /// The valid range of the count in the file's header: from its value at the last check to the
+    /// highest value that this node has committed, which a checkpoint may copy into the file.
+    counts: Mutex<(u32, u32)>,
+}
+
+impl ExpectedContents {
+    /// For a database that `connection` has just opened.
+    pub(super) fn new(path: &Path, file: &Arc<File>, connection: &Connection) -> Self {
+        // An error is ignored here: the next read of the database reports it.
+        let lowest = wal_matches_database::count_in_file(file)
+            .ok()
+            .flatten()
+            .unwrap_or(0);
+        let highest = wal_matches_database::count_seen_by(connection).unwrap_or(lowest);
+        Self {
+            path: path.to_owned(),
+            file: Arc::clone(file),
+            counts: Mutex::new((lowest, highest)),
+        }
+    }
+
+    /// Accepts `count` from now on: the writer is about to commit it.
+    pub(super) fn allow(&self, count: u32) {
+        self.counts.lock().1 = count;
+    }
+
+    /// Fails if the file was overwritten without SQLite. Otherwise the count in the file becomes
+    /// the lowest valid count.
+    pub(super) fn check_file(&self) -> Result<(), StorageError> {
+        let mut counts = self.counts.lock();
+        // Try twice: a checkpoint may write these bytes during the read, which can give a wrong
+        // count.
+        for _ in 0..2 {
+            match wal_matches_database::count_in_file(&self.file) {
+                Ok(Some(found)) if wal_matches_database::is_between(counts.0, found, counts.1) => {
+                    counts.0 = found;
+                    return Ok(());
+                }
+                // An I/O error does not show an overwrite. SQLite reports it at its next access.
+                Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => return Ok(()),
+                _ => {}
+            }
+        }
+        Err(StorageError::Overwritten(self.path.clone()))
+    }
+
+    /// Fails if the file was overwritten in either way, or if corruption hides its position. `applied` is
+    /// the last entry that this node has applied to the database.
+    pub(super) fn check(
+        &self,
+        connection: &Connection,
+        applied: Option<LogId>,
+    ) -> Result<(), StorageError> {
+        self.check_file()?;
+        match wal_matches_database::last_applied(connection) {
+            Ok(found) if found != applied => Err(self.other_position(connection, applied)),
+            // Errors, such as a lock or a corrupt page, are ignored here. The next read or write
+            // that meets them reports them.
+            _ => Ok(()),
+        }
+    }
+
+    /// Why a search for the last applied entry does not find `applied`.
+    fn other_position(&self, connection: &Connection, applied: Option<LogId>) -> StorageError {
+        // This scan does not use the index.
+        let in_table = sqlite::metadata(connection).map(Metadata::new);
+        if matches!(in_table, Ok(Ok(metadata)) if metadata.last_applied == applied) {
+            return SourceError::wrong_rows(&self.path, "the index of its metadata is wrong")
+                .into();
+        }
+        StorageError::Overwritten(self.path.clone())
+    }
+}
+
+impl SharedDatabase {
+    /// Fails if the header that `connection` has read last disagrees with the writer about page checksums.
+    /// The writer would put them over data.
+    pub(super) fn require_same_page_layout(
+        &self,
+        connection: &Connection,
+    ) -> Result<(), StorageError> {
+        let expected = self.has_page_checksums.load(Ordering::Relaxed);
+        if checked_pages::are_kept(connection, c"main").is_ok_and(|kept| kept != expected) {
+            return Err(StorageError::Overwritten(self.path.clone()));
+        }
+        Ok(())
+    }
+
+    /// Looks for a restore on pages that the writer refuses, because they have no checksums yet. The caller
+    /// holds the writer. Other errors are left to the next read or write.
+    pub(super) fn require_no_restore(&self, applied: Option<LogId>) -> Result<(), StorageError> {
+        let Ok(connection) = sqlite::open(&self.path, Access::Read) else {
+            return Ok(());
+        };
+        // This fails if it was corruption that has changed the number of reserved bytes.
+        if checked_pages::verify_reads(&connection, c"main", OnMismatch::Ignore).is_ok() {
+            self.require_same_page_layout(&connection)?;
+        }
+        // A whole checksum repeats the position, so corruption has not changed that either.
+        if let Ok(Ok(found)) = sqlite::metadata(&connection).map(Metadata::new)
+            && found.last_applied != applied
+            && found.checksum().coverage == Coverage::Whole
+        {
+            return Err(StorageError::Overwritten(self.path.clone()));
+        }
+        Ok(())
+    }
+}
