@@ -309,7 +309,6 @@ fn copy(
     target_kind: Kind,
     parts: &mut BTreeMap<String, f64>,
 ) -> Result<f64> {
-    aspen::sqlite::vfs::install();
     let (target, run_info) = (&dir.join(COPY), RunInfo::now(PROGRAM));
     let clock = Clock::default();
     let request = Conversion {

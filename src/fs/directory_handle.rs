@@ -66,7 +66,7 @@ pub(super) struct HeldDirectory {
 impl HeldDirectory {
     /// Opens `dir`. Until the result is dropped, this handle resolves all paths in `dir`.
     #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
-    pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let held = Arc::new(Self {
             handle: open_directory(dir)?,
             paths: [std::path::absolute(dir)?, dir.canonicalize()?],
@@ -247,7 +247,7 @@ pub(crate) struct DirectoryEntry<'p> {
 
 impl<'p> DirectoryEntry<'p> {
     /// Finds the directory that holds `path`.
-    pub(super) fn of(path: &'p Path) -> io::Result<Self> {
+    pub(crate) fn of(path: &'p Path) -> io::Result<Self> {
         let name = path
             .file_name()
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?;
@@ -260,7 +260,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Opens the regular file of this name. `access` must not contain `O_CREAT`.
-    pub(super) fn open(&self, access: OFlag) -> io::Result<File> {
+    pub(crate) fn open(&self, access: OFlag) -> io::Result<File> {
         let file = self.open_any(access)?;
         match file.metadata()?.is_file() {
             true => Ok(file),
@@ -314,7 +314,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Creates a new file with this mode. If root creates it, the directory's owner gets it.
-    pub(super) fn create(&self, access: OFlag, mode: u32) -> io::Result<File> {
+    pub(crate) fn create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         let flags = access | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let wanted = Mode::from_bits_truncate(mode);
         let file = File::from(openat(self.dir(), self.name, flags, wanted)?);
@@ -385,7 +385,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Opens the regular file of this name. Creates the file if it does not exist.
-    pub(super) fn open_or_create(&self, access: OFlag, mode: u32) -> io::Result<File> {
+    pub(crate) fn open_or_create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         loop {
             match self.open(access) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -436,7 +436,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Removes the name.
-    pub(super) fn unlink(&self) -> io::Result<()> {
+    pub(crate) fn unlink(&self) -> io::Result<()> {
         let key = self.key()?;
         let mut watched = WATCHED.lock();
         unlinkat(self.dir(), self.name, UnlinkatFlags::NoRemoveDir)?;

@@ -180,7 +180,6 @@ impl LockedDir {
             path: path.clone(),
             source: durable::explained(source, &path),
         };
-        crate::sqlite::vfs::install();
         let held = HeldDirectory::open(dir.path()).map_err(io)?;
         let legacy_metadata = exclude_legacy_node(&dir)?;
         let mut file = open(&path).map_err(io)?;

@@ -191,8 +191,8 @@ fn update_record(database: &Path, record: &Record, control: &Control<'_>) {
         .map_err(MigrationError::from)
         .and_then(|connection| {
             let path = database.to_owned();
-            history::update(&connection, record)
-                .map_err(|source| MigrationError::Record { path, source })
+            sqlite::migration_record::update(&connection, &record.id, record)
+                .map_err(|source| MigrationError::Record { path, source: source.into() })
         });
     if let Err(error) = updated {
         control

@@ -3,7 +3,6 @@
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, ffi};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
@@ -142,44 +141,8 @@ pub(super) fn backend_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Writes the record into the finished copy, before the copy is published. The record must reach
-/// the database file itself, even if another program has that file open: the write-ahead log is not
-/// renamed with the copy.
-///
-/// # Errors
-/// When SQLite fails, or another program that uses the copy blocks the checkpoint.
-pub(crate) fn store(connection: &Connection, record: &Record) -> rusqlite::Result<()> {
-    let text = json(record)?;
-    connection.execute(
-        "INSERT INTO aspen_migrations VALUES (?1, ?2, ?3, ?4)",
-        (
-            &record.id,
-            &record.completed_at,
-            &record.source_fingerprint,
-            text,
-        ),
-    )?;
-    let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
-    match connection.query_row(checkpoint, [], |row| row.get(0))? {
-        false => Ok(()),
-        true => Err(rusqlite::Error::SqliteFailure(
-            ffi::Error::new(ffi::SQLITE_BUSY),
-            Some("another program has it open; stop that program, then try again".to_owned()),
-        )),
-    }
-}
 
-/// Replaces the record in a database that is in use already.
-pub(crate) fn update(connection: &Connection, record: &Record) -> rusqlite::Result<()> {
-    let text = json(record)?;
-    let update = "UPDATE aspen_migrations SET record = ?2 WHERE id = ?1";
-    connection.execute(update, (&record.id, text)).map(drop)
-}
 
-fn json(record: &Record) -> rusqlite::Result<String> {
-    serde_json::to_string(record)
-        .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
-}
 
 /// Appends the record to the history, unless the last `HISTORY_TAIL_BYTES` of the history hold it
 /// already. Returns whether the record was appended.

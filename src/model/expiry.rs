@@ -22,3 +22,6 @@ pub(crate) fn digest(expiries: &Expiries) -> Option<RowsDigest> {
     }
     Some(digester.finish()).filter(|digest| digest.rows > 0)
 }
+
+/// The table that holds the TTLs, in both backends.
+pub(crate) const TABLE: &str = "aspen_expiry";

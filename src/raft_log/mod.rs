@@ -26,7 +26,7 @@
 //! - The process is killed, or power is lost: redb opens at its last commit. That commit and the
 //!   complete records of the WAL hold every operation whose `done` got `Ok`.
 //! - The disk is full: operations wait until there is space or the log is closed; [`Log::stalled`]
-//!   says why. New writes are refused long before that ([`disk_reserve`](crate::store::disk_reserve)).
+//!   says why. New writes are refused long before that (`store::disk_reserve`).
 //! - Any other error is final: all waiting and all later operations fail with it, because the state
 //!   of the disk after a failed fsync is unknown. Reads continue where possible.
 //! - The file is corrupt, is not a Raft log, or has an older format: opening fails with an error
@@ -47,6 +47,7 @@ mod tables;
 mod tests;
 mod wal;
 mod wal_flusher;
+pub(crate) mod work;
 
 use std::ops::Range;
 use std::path::Path;
@@ -71,7 +72,7 @@ use crate::model::entry::{Entry, VOTE, Vote};
 use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::assert_may_wait;
 use crate::os::threads;
-use crate::store::Work;
+use crate::raft_log::work::Work;
 
 /// While a caller waits for a metadata record to become durable, it checks at this interval whether
 /// the disk is full.

@@ -15,7 +15,7 @@ use super::{Done, LogError};
 use crate::model::entry::Vote;
 use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
-use crate::store::Work;
+use crate::raft_log::work::Work;
 
 /// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
 /// of work, so that later operations do not wait long.

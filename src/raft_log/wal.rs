@@ -53,7 +53,7 @@ use super::{LogError, error};
 use crate::fs::{durable, names};
 use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
-use crate::store::disk_reserve::RESERVE_BYTES;
+use crate::fs::RESERVE_BYTES;
 use crate::telemetry::counters;
 
 /// The key of the mark in the metadata table of the log's file.

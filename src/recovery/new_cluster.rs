@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc;
 
-use serde::{Deserialize, Serialize};
 
 use crate::fs::durable;
-use crate::fs::names::DataDir;
+use crate::raft::identity::recovery_record::{RECOVERY, RecoveryRecord};
 use crate::model::entry::{Entry, Payload, Request, Vote};
 use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
@@ -27,47 +26,9 @@ const BOOTSTRAP_ENTRIES: u64 = 2;
 /// A key in the log's metadata table. It is present if [`found_cluster`] created the log.
 const BOOTSTRAPPED: &str = "founded";
 
-/// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
-const RECOVERY: &str = "recovery";
 
-/// The record of how a cluster was founded on the data of another one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryRecord {
-    /// `restore`, `new-cluster` or `repair --salvage`.
-    pub command: String,
-    /// The name and version of the program that founded the cluster.
-    pub program: String,
-    /// The id of the user who ran the program.
-    pub uid: u32,
-    /// The host on which the program ran.
-    pub host: String,
-    /// When the program started, in RFC 3339 format, UTC.
-    pub at: String,
-    /// Where the data came from: a backup, or the cluster that was lost.
-    pub from: String,
-    /// The id of the new cluster.
-    pub cluster_id: String,
-    /// Which data may be missing, as text for people.
-    pub missing: String,
-}
 
-impl RecoveryRecord {
-    /// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
-    /// has a line. If the command is killed between the two, the line names a cluster that was never
-    /// created.
-    pub(crate) fn append_to_history(&self, dir: &DataDir) -> Result<(), durable::DurableError> {
-        // Strings and numbers always encode.
-        let line = serde_json::to_string(self).unwrap_or_default() + "\n";
-        durable::append(&dir.recoveries(), line.as_bytes())
-    }
-}
 
-/// How this log's cluster was founded, if it was founded on the data of another cluster. A record
-/// that does not parse is assumed to come from a later release, and is ignored.
-pub(crate) fn recovery(log: &Log) -> Result<Option<RecoveryRecord>, LogError> {
-    let record = log.meta(RECOVERY)?;
-    Ok(record.and_then(|json| serde_json::from_slice(&json).ok()))
-}
 
 /// Why no cluster could be founded.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
 use super::salvage::Salvage;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::new_cluster::NewClusterError;
 use crate::config::values::Backend;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;

@@ -14,10 +14,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::new_cluster::{RecoveryRecord, found_cluster};
+use crate::raft::identity::recovery_record::RecoveryRecord;
+use super::new_cluster::found_cluster;
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
-use crate::datafile::reader::salvage::{self, LostKeys, Salvaged, SalvagedSink};
-use crate::datafile::reader::{FileRole, Source, StopScan};
+use crate::datafile::reader::salvage;
+use crate::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
+use crate::rows::sink::StopScan;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::fs::temporary_file::TemporaryFile;

@@ -17,10 +17,11 @@ use super::leaves::{Leaf, Leaves};
 use super::overlay::Overlay;
 use super::tables;
 use super::tree::{self, Scope, TreeError};
-use crate::datafile::reader::unknown_tables::FileRole;
+use crate::redb::tables::FileRole;
 use crate::fs::{durable, page_cache};
 use crate::os::panics;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 
 /// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
 /// would only drive the pages in use out of the processor's cache.
@@ -170,13 +171,13 @@ impl Trees<'_> {
 
     /// Tells a torn commit from other corruption, if `error` is a failed checksum: the advice differs.
     pub(crate) fn explain(&self, error: SourceError) -> SourceError {
-        match error {
-            SourceError::Damaged {
-                source: EngineError::Tree(TreeError::Checksum(_)),
-                ..
-            } if self.may_be_torn() => self.verify_in_key_order().err().unwrap_or(error),
-            error => error,
+        if let SourceError::Damaged { source, .. } = &error
+            && let Some(RedbError::Tree(TreeError::Checksum(_))) = source.downcast_ref()
+            && self.may_be_torn()
+        {
+            return self.verify_in_key_order().err().unwrap_or(error);
         }
+        error
     }
 
     /// Fails if a newer commit with other rows only seems rolled back: it is whole, so the primary
@@ -249,8 +250,8 @@ impl Trees<'_> {
             checked
         });
         checked
-            .map_err(EngineError::Panic)
-            .and_then(|checked| checked.map_err(|error| EngineError::Redb(error.into())))
+            .map_err(RedbError::Panic)
+            .and_then(|checked| checked.map_err(|error| RedbError::Redb(error.into())))
             .map_err(|error| error.in_file(self.path))
     }
 
@@ -269,6 +270,6 @@ impl Trees<'_> {
     }
 
     fn error(&self, error: TreeError) -> SourceError {
-        EngineError::Tree(error).in_file(self.path)
+        RedbError::Tree(error).in_file(self.path)
     }
 }

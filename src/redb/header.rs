@@ -16,9 +16,8 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::fs::durable;
+use crate::rows::kind::MAGIC;
 
-/// The first bytes of every redb file.
-pub const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 /// Bytes of the header that identify the content.
 pub const HEADER_BYTES: usize = 320;
 

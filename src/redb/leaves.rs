@@ -15,33 +15,17 @@
 
 use std::io;
 
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::page::{self, LEAF, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree};
 use crate::os::buffer;
+use crate::rows::order_hash::OrderHash;
+use crate::rows::read_error::LONGEST_LEAF_BYTES;
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The longest leaf that is read here. The limit bounds memory: the caller sorts the rows, and
-/// keeps several copies of a leaf while it does so.
-pub const LONGEST_LEAF_BYTES: u64 = 16 << 20;
 
-/// A hash of a sequence of page offsets: a different order gives a different hash.
-#[derive(Default)]
-pub struct OrderHash(Xxh3);
 
-impl OrderHash {
-    /// Adds the next page. `at` is its offset in the file.
-    pub fn push(&mut self, at: u64) {
-        self.0.update(&at.to_le_bytes());
-    }
-
-    /// The hash of all pages so far.
-    #[must_use]
-    pub fn finish(&self) -> u64 {
-        self.0.digest()
-    }
-}
 
 /// Where the leaves of a table are, and the sum that verifies their content.
 pub struct Leaves {

@@ -4,6 +4,7 @@
 pub(crate) mod build;
 pub(crate) mod check;
 pub(crate) mod cursor;
+pub(crate) mod error;
 pub(crate) mod expiry;
 pub mod header;
 pub(crate) mod last_commit;

@@ -16,11 +16,12 @@ use super::check::CommitChoice;
 use super::cursor::salvage::Loss;
 use super::cursor::{self, CheckedTable, Direction, ReadPage};
 use super::orphans::Gap;
-use crate::datafile::reader::{EntrySink, IdempotentSink, RowSink, StopScan};
+use crate::rows::sink::{EntrySink, IdempotentSink, RowSink, StopScan};
 use crate::model::expiry::{Expiries, Expiry};
 use crate::model::raft_metadata::MetadataSize;
 use crate::os::panics;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 
 const ALL: Direction<'static> = Direction::From(b"");
 
@@ -60,7 +61,7 @@ impl RedbReader {
         let (header, commit) = commit.read(path, file)?;
         let read: ReadPage = Arc::new(read);
         let tables = cursor::tables(&read, header.layout(), &commit).map(Self);
-        tables.map_err(|error| EngineError::Tree(error).in_file(path))
+        tables.map_err(|error| RedbError::Tree(error).in_file(path))
     }
 
     /// A reader whose reads never rest, read ahead, or end with a stop: clients wait for them.
@@ -75,7 +76,7 @@ impl RedbReader {
         })
     }
 
-    fn table(&self, name: &str, types: [&str; 2]) -> Result<&CheckedTable, EngineError> {
+    fn table(&self, name: &str, types: [&str; 2]) -> Result<&CheckedTable, RedbError> {
         let table = self.0.get(name).filter(|table| table.has_types(types));
         table.ok_or_else(|| invalid(format!("{name} is no table of {}", types.join(" to "))))
     }
@@ -85,12 +86,12 @@ impl RedbReader {
         name: &str,
         types: [&str; 2],
         direction: Direction<'_>,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), EngineError>,
-    ) -> Result<(), EngineError> {
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), RedbError>,
+    ) -> Result<(), RedbError> {
         let failure = self.table(name, types)?.scan(direction, &mut |key, value| {
             visit(key, value).map_or_else(ControlFlow::Break, ControlFlow::Continue)
         });
-        failure.map_err(EngineError::Tree)?.map_or(Ok(()), Err)
+        failure.map_err(RedbError::Tree)?.map_or(Ok(()), Err)
     }
 
     pub(crate) fn scan_from(
@@ -98,7 +99,7 @@ impl RedbReader {
         table: &str,
         first: &str,
         sink: RowSink<'_>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), RedbError> {
         let from = Direction::From(first.as_bytes());
         self.for_each_row(table, ["&str", "&str"], from, |key, value| {
             sink(text(key)?, text(value)?).map_err(stopped)
@@ -110,7 +111,7 @@ impl RedbReader {
     }
 
     /// Reads around corrupt pages.
-    pub(crate) fn salvage(&self, table: &str, sink: RowSink<'_>) -> Result<Loss, EngineError> {
+    pub(crate) fn salvage(&self, table: &str, sink: RowSink<'_>) -> Result<Loss, RedbError> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut take = |key: &[u8], value: &[u8]| match sink(&text(key), &text(value)) {
             Ok(()) => ControlFlow::Continue(()),
@@ -119,7 +120,7 @@ impl RedbReader {
         Ok(self.table(table, ["&str", "&str"])?.salvage(&mut take))
     }
 
-    pub(crate) fn tables(&self) -> Result<Vec<Table>, EngineError> {
+    pub(crate) fn tables(&self) -> Result<Vec<Table>, RedbError> {
         let tables = self.0.iter().map(|(name, table)| Table {
             name: name.clone(),
             rows: table.rows(),
@@ -128,7 +129,7 @@ impl RedbReader {
     }
 
     /// All rows of a `&str` to `&[u8]` table. Fails if they exceed the limit for metadata.
-    pub(crate) fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, EngineError> {
+    pub(crate) fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, RedbError> {
         let (mut rows, mut size) = (BTreeMap::new(), MetadataSize::default());
         self.for_each_row(table, ["&str", "&[u8]"], ALL, |key, value| {
             size.add(key.len() + value.len())?;
@@ -143,7 +144,7 @@ impl RedbReader {
         table: &str,
         which: EntryScan,
         sink: EntrySink<'_>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), RedbError> {
         let direction = match which {
             EntryScan::From(first) => Direction::From(&first.to_le_bytes()),
             EntryScan::Backwards => Direction::Backwards,
@@ -157,43 +158,43 @@ impl RedbReader {
         &self,
         table: &str,
         sink: IdempotentSink<'_>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), RedbError> {
         self.for_each_row(table, ["u64", "(&str,&[u8])"], ALL, |index, row| {
             let row = panics::contained(|| <(&str, &[u8]) as redb::Value>::from_bytes(row));
-            let (key, record) = row.map_err(EngineError::Panic)?;
+            let (key, record) = row.map_err(RedbError::Panic)?;
             sink(number(index)?, key, record).map_err(stopped)
         })
     }
 
-    pub(crate) fn read_expiries(&self, table: &str) -> Result<Expiries, EngineError> {
+    pub(crate) fn read_expiries(&self, table: &str) -> Result<Expiries, RedbError> {
         let mut all = Expiries::new();
         self.for_each_row(table, ["&str", "(u64,u32)"], ALL, |key, row| {
             let expiry = panics::contained(|| <Expiry as redb::Value>::from_bytes(row));
-            all.insert(text(key)?.to_owned(), expiry.map_err(EngineError::Panic)?);
+            all.insert(text(key)?.to_owned(), expiry.map_err(RedbError::Panic)?);
             Ok(())
         })?;
         Ok(all)
     }
 
-    pub(crate) fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError> {
+    pub(crate) fn get(&self, table: &str, key: &str) -> Result<Option<String>, RedbError> {
         let value = self.table(table, ["&str", "&str"])?.get(key.as_bytes());
-        let value = value.map_err(EngineError::Tree)?;
+        let value = value.map_err(RedbError::Tree)?;
         value.map(String::from_utf8).transpose().map_err(invalid)
     }
 }
 
-fn text(bytes: &[u8]) -> Result<&str, EngineError> {
+fn text(bytes: &[u8]) -> Result<&str, RedbError> {
     str::from_utf8(bytes).map_err(invalid)
 }
 
-fn number(bytes: &[u8]) -> Result<u64, EngineError> {
+fn number(bytes: &[u8]) -> Result<u64, RedbError> {
     bytes.try_into().map(u64::from_le_bytes).map_err(invalid)
 }
 
-fn invalid(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> EngineError {
-    EngineError::Redb(reason.into())
+fn invalid(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RedbError {
+    RedbError::Redb(reason.into())
 }
 
-fn stopped(_: StopScan) -> EngineError {
-    EngineError::Stopped
+fn stopped(_: StopScan) -> RedbError {
+    RedbError::Stopped
 }

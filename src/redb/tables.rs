@@ -21,4 +21,48 @@ pub const IDEMPOTENCY: &str = "aspen_idempotency";
 /// rebuilt whenever the rows are copied to a new file.
 pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
 /// The keys with a ttl: `&str` to [`Expiry`](crate::model::expiry::Expiry). Made with the first such key.
-pub(crate) const EXPIRY: &str = "aspen_expiry";
+pub(crate) const EXPIRY: &str = crate::model::expiry::TABLE;
+
+/// What a redb file holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileRole {
+    /// Keys, values and their metadata.
+    StateMachine,
+    /// The Raft log.
+    RaftLog,
+}
+
+impl FileRole {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::StateMachine => "state machine",
+            Self::RaftLog => "Raft log",
+        }
+    }
+
+    /// The tables that the file must have. redb's repair can turn a corrupt file into an empty
+    /// database, which must not be accepted.
+    pub(crate) fn required_tables(self) -> [&'static str; 2] {
+        match self {
+            Self::StateMachine => [KV, META],
+            Self::RaftLog => [RAFT_LOG, RAFT_META],
+        }
+    }
+
+    /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
+    pub(crate) fn may_have_rows(self, table: &str) -> bool {
+        let optional = match self {
+            Self::StateMachine => [
+                IDEMPOTENCY,
+                IDEMPOTENCY_KEYS,
+                EXPIRY,
+            ]
+            .as_slice(),
+            Self::RaftLog => &[],
+        };
+        self.required_tables().contains(&table)
+            || table == SNAPSHOTS
+            || optional.contains(&table)
+    }
+}
+

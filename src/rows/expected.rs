@@ -8,8 +8,7 @@ use super::stream::{ReadSummary, SampledRow};
 use super::write_error::TargetError;
 use crate::model::checksum::{CHECKSUM, RowSum};
 use crate::model::digest::RowsDigest;
-use crate::model::expiry::Expiries;
-use crate::redb::tables;
+use crate::model::expiry::{self, Expiries};
 
 /// Metadata records, by name.
 pub(crate) type Records = BTreeMap<String, Vec<u8>>;
@@ -69,7 +68,7 @@ impl Expected<'_> {
 
     pub(crate) fn compare_expiries(&self, found: &Expiries) -> Result<(), TargetError> {
         if *found != self.metadata.expiries {
-            let record = tables::EXPIRY.to_owned();
+            let record = expiry::TABLE.to_owned();
             return Err(TargetError::Metadata { record });
         }
         Ok(())

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use crate::redb::header::MAGIC;
 
 /// The first bytes of every SQLite database
 /// (<https://sqlite.org/fileformat2.html#the_database_header>).
@@ -45,3 +44,6 @@ impl Kind {
         })
     }
 }
+
+/// The first bytes of every redb file.
+pub const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";

@@ -11,7 +11,7 @@ use crate::model::digest::{Digester, RowsDigest};
 use crate::model::expiry::{self, Expiries};
 use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use crate::model::{log_records, rfc3339};
-use crate::sqlite::backup::{self, Contents};
+use super::backup_contents::{Contents, take_contents};
 
 /// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Metadata {
     /// # Errors
     /// When one of them is corrupt, or is of a later release.
     pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
-        let backup = backup::take_contents(&mut records);
+        let backup = take_contents(&mut records);
         let applied = records.get(raft_metadata::LAST_APPLIED);
         let last_applied = applied.map_or(Ok(None), |bytes| raft_metadata::last_applied(bytes))?;
         let members = records.get(raft_metadata::LAST_MEMBERSHIP);
@@ -152,7 +152,7 @@ impl Metadata {
     /// The time and the cluster id are not compared.
     ///
     /// # Errors
-    /// [`SourceError::SqliteDamaged`].
+    /// [`SourceError::CorruptRows`].
     pub fn require_intact_backup(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
         let Some(saved) = &self.backup else {
             return Ok(());
@@ -165,7 +165,7 @@ impl Metadata {
         if *saved == now {
             return Ok(());
         }
-        Err(SourceError::SqliteDamaged {
+        Err(SourceError::CorruptRows {
             path: path.to_owned(),
             complaint: format!(
                 "it was made at {}, and its contents have changed since",

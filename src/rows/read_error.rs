@@ -3,18 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote::{self, COPY};
+use super::engine_error::{Cause, EngineError};
+use crate::fs::durable::DurableError;
+use crate::fs::shell_quote;
 use crate::model::later_legacy;
-use crate::model::raft_metadata::{RecordError, TooMuchMetadata};
+use crate::model::raft_metadata::RecordError;
 use crate::os::exit::Exit;
 use crate::os::threads::NoThread;
-use crate::redb::header::{Header, HeaderError};
-use crate::redb::leaves::LONGEST_LEAF_BYTES;
-use crate::redb::tree::TreeError;
-use crate::sqlite::OpenError;
-use crate::sqlite::read::SqliteError;
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +61,7 @@ pub enum SourceError {
         /// The source.
         path: PathBuf,
         /// What is wrong.
-        source: HeaderError,
+        source: Cause,
     },
     /// Its header is valid, but names a redb file format that no linked redb release reads.
     #[error(
@@ -86,7 +81,7 @@ pub enum SourceError {
         /// The source.
         path: PathBuf,
         /// What redb, or the check of its trees, found.
-        source: EngineError,
+        source: Cause,
     },
     /// Its newest commit is corrupt and redb would fall back to the one before.
     #[error(
@@ -110,7 +105,7 @@ pub enum SourceError {
     },
     /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
     #[error("{} is corrupt: {complaint}", path.display())]
-    SqliteDamaged {
+    CorruptRows {
         /// The source.
         path: PathBuf,
         /// The first complaint.
@@ -138,12 +133,15 @@ pub enum SourceError {
         /// What is wrong with the record.
         source: RecordError,
     },
-    /// A SQLite source cannot be opened.
+    /// It was written by a later version of the legacy program.
+    #[error("{} is no Aspen file of a supported version: {}", .0.display(), later_legacy::UNSUPPORTED)]
+    LaterLegacy(PathBuf),
+    /// It has the name of a redb file, and the content of a SQLite database.
+    #[error("{} is no Aspen redb file: it is a SQLite database", .0.display())]
+    SqliteForRedb(PathBuf),
+    /// SQLite cannot open or read it.
     #[error(transparent)]
-    SqliteOpen(#[from] OpenError),
-    /// A SQLite source cannot be read.
-    #[error(transparent)]
-    Sqlite(#[from] SqliteError),
+    Engine(EngineError),
     /// A thread that is needed to read it cannot be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
@@ -166,6 +164,10 @@ pub enum SourceError {
     },
 }
 
+/// The longest redb leaf or SQLite row that can be sorted. The limit bounds memory, because the sort
+/// keeps several copies of it.
+pub(crate) const LONGEST_LEAF_BYTES: u64 = 16 << 20;
+
 /// Why the rows of a source that is larger than memory cannot be sorted. Its backend then reads them
 /// in key order.
 #[derive(Debug, thiserror::Error)]
@@ -181,7 +183,7 @@ pub enum Unsortable {
     NoFile(#[from] DurableError),
     /// A redb page cannot be read, or is corrupt. The leaves that hold the pairs are checked later.
     #[error("its B-trees cannot be read")]
-    Tree(#[from] TreeError),
+    Tree(#[source] Cause),
     /// The redb leaves that hold the pairs are corrupt.
     #[error("its leaves do not match their checksums")]
     Leaves,
@@ -196,77 +198,27 @@ pub enum Unsortable {
     Io(#[from] io::Error),
 }
 
-/// The command that does to `path` what redb's recovery would: the earlier commit replaces the torn
-/// one in the header. Starting a legacy node for that could make it return to its snapshot.
-///
-/// `None` if the node's other file is beside `path`: a start then decides by that file.
-pub(crate) fn drop_commit_command(path: &Path) -> Option<String> {
-    let dir = DataDir::new(durable::parent(path));
-    let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));
-    let states = [dir.redb(), dir.sqlite()];
-    let logs = [dir.raft_log(), dir.legacy_sqlite_log()];
-    if names::is_among(path, &states) && has_any(&logs)
-        || names::is_among(path, &logs) && has_any(&states)
-    {
-        return None;
-    }
-    let [earlier, torn] = Header::read(&durable::open(path).ok()?)
-        .ok()?
-        .slots_for_rollback()?;
-    let copy = shell_quote::path(&durable::unused_name(names::with_suffix(
-        path,
-        ".set-aside",
-    )));
-    let (path, from, to, bytes) = (
-        shell_quote::path(path),
-        earlier.start,
-        torn.start,
-        torn.len(),
-    );
-    Some(format!(
-        "{COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
-         seek={to} count={bytes} conv=notrunc,fsync iflag=nofollow oflag=nofollow"
-    ))
-}
 
-/// What a file of a later legacy version is not.
-const SUPPORTED: &str = "file of a supported version";
-/// What a SQLite database under the name of a redb file is not.
-const REDB_FILE: &str = "redb file";
 
 impl SourceError {
     /// Corruption of a state machine of either backend, which `defect` describes.
     pub(crate) fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
-        Self::SqliteDamaged {
+        Self::CorruptRows {
             path: path.to_owned(),
             complaint: defect.to_string(),
         }
     }
 
-    /// `path` was written by a later version of the legacy program.
-    pub(crate) fn later_legacy(path: &Path) -> Self {
-        Self::WrongContent {
-            path: path.to_owned(),
-            wanted: SUPPORTED,
-            why: later_legacy::UNSUPPORTED.to_owned(),
+
+
+
+
+    /// The error of an engine's module that this error wraps, if it has the type `E`.
+    pub(crate) fn engine<E: std::error::Error + 'static>(&self) -> Option<&E> {
+        match self {
+            Self::Engine(error) => error.cause.downcast_ref(),
+            _ => None,
         }
-    }
-
-    pub(crate) fn is_later_legacy(&self) -> bool {
-        matches!(self, Self::WrongContent { wanted, .. } if *wanted == SUPPORTED)
-    }
-
-    /// `path` has the name of a redb file, and the content of a SQLite database.
-    pub(crate) fn sqlite_for_redb(path: &Path) -> Self {
-        Self::WrongContent {
-            path: path.to_owned(),
-            wanted: REDB_FILE,
-            why: "it is a SQLite database".to_owned(),
-        }
-    }
-
-    pub(crate) fn is_sqlite_for_redb(&self) -> bool {
-        matches!(self, Self::WrongContent { wanted, .. } if *wanted == REDB_FILE)
     }
 
     /// Adds the file to an I/O error.
@@ -277,17 +229,6 @@ impl SourceError {
         }
     }
 
-    /// Adds the file to an error about its header.
-    pub(crate) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
-        move |source| match source {
-            // A failed read says nothing about the content.
-            HeaderError::Read(source) => Self::read(path)(source),
-            source => Self::Header {
-                path: path.to_owned(),
-                source,
-            },
-        }
-    }
 
     /// The source that the error is about. `None` for a stop, and for the variants that only wrap
     /// another error, even if that error names a file.
@@ -297,6 +238,8 @@ impl SourceError {
             Self::Missing(path)
             | Self::InUse(path)
             | Self::Changed(path)
+| Self::LaterLegacy(path)
+| Self::SqliteForRedb(path)
             | Self::HotJournal { path, .. }
             | Self::BehindItsLog { path, .. }
             | Self::Read { path, .. }
@@ -306,10 +249,10 @@ impl SourceError {
             | Self::Damaged { path, .. }
             | Self::LastCommitDamaged { path, .. }
             | Self::Unsortable { path, .. }
-            | Self::SqliteDamaged { path, .. }
+            | Self::CorruptRows { path, .. }
             | Self::WrongContent { path, .. }
             | Self::Record { path, .. } => Some(path),
-            Self::SqliteOpen(_) | Self::Sqlite(_) | Self::Thread(_) | Self::Stopped => None,
+            Self::Engine(_) | Self::Thread(_) | Self::Stopped => None,
         }
     }
 
@@ -320,8 +263,7 @@ impl SourceError {
             Self::Missing(_) => Exit::NoInput,
             Self::Read { source, .. } => Exit::of_io(source),
             Self::InUse(_) | Self::Changed(_) => Exit::TemporaryFailure,
-            Self::SqliteOpen(error) => error.exit(),
-            Self::Sqlite(error) => error.exit(),
+            Self::Engine(error) => error.exit,
             Self::Thread(_) => Exit::Io,
             Self::Stopped => Exit::Ok,
             _ => Exit::Data,
@@ -329,37 +271,4 @@ impl SourceError {
     }
 }
 
-/// Why a redb file cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum EngineError {
-    /// A table or a row has the wrong type, or redb returned an error.
-    #[error("redb: {0}")]
-    Redb(Box<dyn std::error::Error + Send + Sync>),
-    /// Corruption in the file's trees, found by Aspen's own walk, not by redb.
-    #[error(transparent)]
-    Tree(TreeError),
-    /// The metadata table exceeds its size limit.
-    #[error(transparent)]
-    Metadata(#[from] TooMuchMetadata),
-    /// A panic inside redb, which corrupt files can cause.
-    #[error("redb failed internally: {0}")]
-    Panic(String),
-    /// The sink ended the scan.
-    #[error("the scan was stopped")]
-    Stopped,
-}
 
-impl EngineError {
-    pub(crate) fn in_file(self, path: &Path) -> SourceError {
-        let path = path.to_owned();
-        match self {
-            Self::Tree(TreeError::Read(source)) => SourceError::Read { path, source },
-            Self::Tree(TreeError::Foreign) => SourceError::WrongContent {
-                path,
-                wanted: "database",
-                why: self.to_string(),
-            },
-            source => SourceError::Damaged { path, source },
-        }
-    }
-}

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::control::CopyControl;
 use super::read_error::SourceError;
-use crate::datafile::reader::{Source, StopScan};
+use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::model::digest::{Digester, RowBatch, RowsDigest};
 use crate::model::idempotency;
@@ -144,37 +144,10 @@ pub struct SampledRow {
     pub(crate) hash: RowSum,
 }
 
-/// Streams all rows of `source` into `write`, and returns a summary of what was read. `rows` is the
-/// expected number of pairs. It is used only to report progress and to spread the sample.
-///
-/// # Errors
-/// The source's error if reading failed or a stop was requested, else the error of `write`.
-pub fn stream<T, E: From<SourceError> + Send>(
-    source: &mut Source,
-    rows: u64,
-    control: &CopyControl<'_>,
-    write: impl FnOnce(Feed) -> Result<T, E>,
-) -> Result<(T, ReadSummary), E> {
-    let scan = move |sender: &mut RowSender<'_>| {
-        source.scan(&mut |key, value| sender.row(key, value))?;
-        if let Some(pairs) = sender.sum().filter(|_| !control.stopped()) {
-            source.require_checksum(pairs)?;
-        }
-        if !control.stopped() {
-            source.scan_idempotency(&mut |index, key, record| {
-                sender.idempotent(index, key, record)
-            })?;
-        }
-        if control.stopped() {
-            return Err(SourceError::Stopped.into());
-        }
-        Ok(())
-    };
-    stream_rows(scan, rows, control, write)
-}
 
 /// Streams the output of `scan` into `write`: all rows in key order, then all idempotent writes in
-/// the order of the Raft log. `rows` is as in [`stream`]; with 0, no sample is taken.
+/// the order of the Raft log. `rows` is the expected number of pairs. It is used only to report progress
+/// and to spread the sample; with 0, no sample is taken.
 pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
     scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), E> + Send,
     rows: u64,

@@ -2,12 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use rusqlite::ErrorCode;
-
+use super::engine_error::{Cause, EngineError};
 use super::read_error::SourceError;
 use crate::fs::durable::DurableError;
 use crate::os::exit::Exit;
-use crate::sqlite::{self, OpenError};
 
 /// Why the copy could not be made, or does not match its source.
 #[derive(Debug, thiserror::Error)]
@@ -18,29 +16,19 @@ pub enum TargetError {
     /// Reading the source failed.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// SQLite failed.
+    /// SQLite or redb failed.
     #[error("cannot {operation} {}", path.display())]
-    Sqlite {
+    Engine {
         /// What was tried.
         operation: &'static str,
         /// The temporary file.
         path: PathBuf,
-        /// SQLite's reason.
-        source: rusqlite::Error,
-    },
-    /// redb failed.
-    #[error("cannot {operation} {}", path.display())]
-    Redb {
-        /// What was tried.
-        operation: &'static str,
-        /// The temporary file.
-        path: PathBuf,
-        /// redb's reason.
-        source: Box<::redb::Error>,
+        /// The engine's reason.
+        source: Cause,
     },
     /// The copy cannot be opened the way a node opens it.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(EngineError),
     /// The copy fails a check of its structure, or a copied Raft log differs from its source.
     #[error(
         "the copy {} is corrupt: {complaint}; check the disk, then try again. The copy is not used, and \
@@ -106,26 +94,6 @@ pub enum TargetError {
 }
 
 impl TargetError {
-    /// Adds the operation and the file to a SQLite error. A copy that SQLite finds malformed is
-    /// [`Self::Damaged`]. Call the result on the thread that got the error.
-    pub(crate) fn sqlite(
-        operation: &'static str,
-        path: &Path,
-    ) -> impl Fn(rusqlite::Error) -> Self + Copy {
-        move |source| {
-            let source = sqlite::with_true_cause(source);
-            // A row that is too long for SQLite is no defect of the copy.
-            let is_too_long = source.sqlite_error_code() == Some(ErrorCode::TooBig);
-            if sqlite::shows_corruption(&source) && !is_too_long {
-                return Self::corrupt(path, source.to_string());
-            }
-            Self::Sqlite {
-                operation,
-                path: path.to_owned(),
-                source,
-            }
-        }
-    }
 
     pub(crate) fn corrupt(path: &Path, defect: impl Into<String>) -> Self {
         Self::Damaged {
@@ -140,9 +108,9 @@ impl TargetError {
         match self {
             Self::Durable(error) => error.exit(),
             Self::Source(error) => error.exit(),
-            Self::Open(error) => error.exit(),
+            Self::Open(error) => error.exit,
             Self::Stopped => Exit::Ok,
-            Self::Sqlite { .. } | Self::Redb { .. } => Exit::Io,
+            Self::Engine { .. } => Exit::Io,
             _ => Exit::Data,
         }
     }
@@ -157,4 +125,24 @@ mod tests {
         let error = TargetError::Source(SourceError::Changed("source".into()));
         assert_eq!(error.exit(), Exit::TemporaryFailure);
     }
+
+#[test]
+fn a_mismatch_is_a_data_error_and_names_no_key() {
+    let (wanted, found) = (1234, 1233);
+    let count = TargetError::Count { wanted, found };
+    assert!(count.to_string().starts_with("Key count mismatch: "));
+    assert_eq!(count.exit().code(), 65);
+    let (number, key) = (7, "secret".to_owned());
+    let value = TargetError::Value { number, key };
+    assert!(value.to_string().starts_with("Value mismatch for key "));
+    assert!(!value.to_string().contains("secret"), "logs hold no keys");
+    assert_eq!(value.exit().code(), 65);
+    // An I/O error, not a data error: the next attempt may succeed.
+    let sqlite = TargetError::Engine {
+        operation: "read back",
+        path: "copy".into(),
+        source: "no such query".into(),
+    };
+    assert_eq!(sqlite.exit().code(), 74);
+}
 }

@@ -15,17 +15,15 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use rusqlite::OpenFlags;
-use serde::{Deserialize, Serialize};
 
 use super::OpenError;
+use crate::rows::backup_contents::{CONTENTS_KEY, Contents};
 use super::vfs::{checked_pages, page_checksum};
 
 /// The application id of a backup.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
 /// The offset of the application id in a database file.
 const APPLICATION_ID_OFFSET: u64 = 68;
-/// Key of the [`Contents`] in the metadata table.
-const CONTENTS_KEY: &str = "backup_contents";
 
 /// Marks the database in `file` as a backup. No connection may have it open.
 ///
@@ -54,24 +52,6 @@ pub fn is_marked(file: &File) -> io::Result<bool> {
     }
 }
 
-/// A summary of a backup's contents at the time it was made.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contents {
-    /// When the backup was made, RFC 3339, UTC.
-    pub made_at: String,
-    /// How many keys.
-    pub keys: u64,
-    /// XXH3-128 of all pairs.
-    pub checksum: String,
-    /// XXH3-128 of the records of idempotent writes.
-    pub idempotency_checksum: String,
-    /// XXH3-128 of the metadata and the ttls, without this summary.
-    pub metadata_checksum: String,
-    /// The cluster's id, as the node reported it; `None` if the node reported none. The id is saved
-    /// because a single node that runs on data of an older release lacks it in its state machine.
-    #[serde(default)]
-    pub cluster_id: Option<String>,
-}
 
 /// Writes `contents` into the backup at `path`. No connection may have the backup open.
 ///
@@ -93,11 +73,3 @@ pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError>
     written.map_err(OpenError::sqlite(path))
 }
 
-/// Removes the summary of a backup from the metadata and returns it. Returns `None` if there is no
-/// summary, or if it cannot be decoded, as may happen when a later release wrote it.
-pub fn take_contents(
-    records: &mut std::collections::BTreeMap<String, Vec<u8>>,
-) -> Option<Contents> {
-    let text = records.remove(CONTENTS_KEY)?;
-    serde_json::from_slice(&text).ok()
-}

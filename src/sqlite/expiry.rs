@@ -6,7 +6,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 use super::{has_table, log_index};
 use crate::model::expiry::{Expiries, Expiry};
 
-pub(crate) const TABLE: &str = "aspen_expiry";
+pub(crate) const TABLE: &str = crate::model::expiry::TABLE;
 pub(crate) const SCHEMA: &str = "\
 CREATE TABLE IF NOT EXISTS aspen_expiry(
   key TEXT PRIMARY KEY,

@@ -15,6 +15,8 @@ pub(crate) mod expiry;
 pub(crate) mod pages;
 pub(crate) mod pair_spool;
 pub(crate) mod read;
+mod row_errors;
+pub(crate) mod migration_record;
 pub(crate) mod salvage;
 pub mod schema;
 pub(crate) mod tree_check;
@@ -27,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd::AccessFlags;
+pub(crate) use rusqlite::InterruptHandle;
 use rusqlite::config::DbConfig;
 use rusqlite::types::{Type, ValueRef};
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::StateDigests;
-use crate::datafile::reader::{Source, StopScan};
+use crate::datafile::reader::Source;
+use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::model::digest::{Digester, RowBatch};
 use crate::model::{expiry, idempotency};

@@ -25,13 +25,11 @@ use parking_lot::Mutex;
 use super::StorageError;
 use crate::fs::names::{self, DataDir};
 use crate::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
-use crate::fs::{self, durable};
+use crate::fs::durable;
 use crate::model::entry::{Change, Entry, Payload, Request};
 use crate::os::threads::{self, NoThread};
 use crate::sqlite::PAGE_BYTES;
 
-/// Twice the largest `unit`.
-pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
 /// What is free for a stop and a start, on the smallest volume.
 pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.

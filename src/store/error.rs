@@ -203,8 +203,8 @@ impl StorageError {
     pub(super) fn io(&self) -> Option<&io::Error> {
         match self {
             Self::OpenRedb { source, .. }
-            | Self::Redb { source, .. }
-            | Self::Copy(TargetError::Redb { source, .. }) => open::io_error(source),
+            | Self::Redb { source, .. } => open::io_error(source),
+            Self::Copy(TargetError::Engine { source, .. }) => open::io_error(source.downcast_ref()?),
             Self::Open(OpenError::File { source, .. }) | Self::File { source, .. } => Some(source),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.io()),
             _ => None,
@@ -227,11 +227,11 @@ impl StorageError {
             | Self::File { path, .. }
             | Self::NoRoom { dir: path, .. }
             | Self::Copy(
-                TargetError::Sqlite { path, .. }
-                | TargetError::Redb { path, .. }
+                TargetError::Engine { path, .. }
                 | TargetError::Damaged { path, .. },
             ) => Some(path),
-            Self::Open(error) | Self::Copy(TargetError::Open(error)) => Some(error.path()),
+            Self::Open(error) => Some(error.path()),
+Self::Copy(TargetError::Open(error)) => error.cause.downcast_ref().map(OpenError::path),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.path()),
             Self::Source(error) | Self::Copy(TargetError::Source(error)) => error.path(),
             Self::Copy(_)

@@ -56,25 +56,25 @@ impl StorageError {
         }
         let cause = match self {
             Self::NoRoom { .. } => return Some(Fault::Full),
-            Self::Copy(TargetError::Sqlite { source, .. }) => {
-                return sqlite::is_full(source).then_some(Fault::Full);
+            Self::Copy(TargetError::Engine { source, .. }) => {
+                return sqlite::is_full(source.downcast_ref()?).then_some(Fault::Full);
             }
             Self::Sqlite { source, .. } | Self::Open(OpenError::Sqlite { source, .. }) => {
                 return of_sqlite(source);
             }
-            Self::Source(SourceError::Sqlite(SqliteError::Read { source, .. })) => {
-                return of_sqlite(source).filter(|fault| *fault != Fault::Full);
-            }
+            Self::Source(error @ SourceError::Engine(_)) => match error.engine()? {
+                SqliteError::Read { source, .. } => {
+                    return of_sqlite(source).filter(|fault| *fault != Fault::Full);
+                }
+                SqliteError::Row { row, column, found, .. } => format!("the {column} in row {row} is {found}"),
+            },
             Self::Redb { source, .. } | Self::OpenRedb { source, .. } => return of_redb(source),
             Self::Open(OpenError::NoTable { table, .. }) | Self::NoTable { table, .. } => {
                 format!("it has no table {table}")
             }
-            Self::Source(SourceError::SqliteDamaged { complaint, .. }) => {
+            Self::Source(SourceError::CorruptRows { complaint, .. }) => {
                 complaint.replace('\n', " ")
             }
-            Self::Source(SourceError::Sqlite(SqliteError::Row {
-                row, column, found, ..
-            })) => format!("the {column} in row {row} is {found}"),
             Self::Record(error @ RecordError::Damaged { .. })
             | Self::Source(SourceError::Record {
                 source: error @ RecordError::Damaged { .. },

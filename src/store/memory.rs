@@ -23,7 +23,7 @@ use super::backend::{BackendFile, ReadSnapshot, StorageBackend};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
 use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
-use crate::datafile::reader::StopScan;
+use crate::rows::sink::StopScan;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::model::entry::Entry;

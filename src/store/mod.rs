@@ -142,14 +142,6 @@ pub struct Sizes {
     pub wal: Option<u64>,
 }
 
-/// Counts the requested and the completed operations since the start, to detect a stall.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Work {
-    /// How many operations were requested.
-    pub asked: u64,
-    /// How many of them are completed.
-    pub done: u64,
-}
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.

@@ -8,12 +8,12 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
 use crate::rows::metadata::Metadata;
-use crate::rows::read_error::SourceError;
 use crate::rows::stream::{self, RowSender};
 use crate::sqlite::build;
 use crate::sqlite::build::Purpose;
@@ -50,11 +50,9 @@ pub(crate) fn verify_snapshot(from: &Path) -> Result<Applied, StorageError> {
 /// Opens a snapshot. A wrong schema gets its own error, because the operator must correct it on the
 /// node that sent the snapshot, not on this node.
 pub(super) fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
-    Source::open(from, Arc::clone(stop)).map_err(|error| match error {
-        SourceError::SqliteOpen(OpenError::Foreign { found, .. }) => {
-            StorageError::ForeignSnapshot { found }
-        }
-        error => error.into(),
+    Source::open(from, Arc::clone(stop)).map_err(|error| match error.engine() {
+        Some(OpenError::Foreign { found, .. }) => StorageError::ForeignSnapshot { found: found.clone() },
+        _ => error.into(),
     })
 }
 

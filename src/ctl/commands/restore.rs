@@ -47,7 +47,8 @@ use crate::os::own_unit;
 use crate::protocol::advice::MEMBER_FILE;
 use crate::raft::{self, Predecessors};
 use crate::recovery::new_cluster;
-use crate::recovery::new_cluster::{NewCluster, RecoveryRecord};
+use crate::recovery::new_cluster::NewCluster;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::rows::kind::Kind;
 
 /// The default of `cluster.peer_listen`.

@@ -11,8 +11,9 @@ use super::verify_backup::{self, resolve_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::datafile::reader::StopScan;
-use crate::datafile::reader::salvage::{self, Salvaged};
+use crate::rows::sink::StopScan;
+use crate::datafile::reader::salvage;
+use crate::rows::salvaged::Salvaged;
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::migration::detect::messages::corruption;
@@ -32,7 +33,6 @@ pub(crate) struct SalvageOptions {
 
 /// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
 pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
-    crate::sqlite::vfs::install();
     let source = resolve_path(&options.source)?;
     let opened = verify_backup::open(&source);
     let mut path = options.file.as_path();

@@ -12,7 +12,8 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
-use crate::datafile::reader::{FileRole, LockedSource, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::{LockedSource, Source};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
@@ -24,7 +25,8 @@ use crate::os::exit::Exit;
 use crate::protocol::api::responses::Position;
 use crate::rows::kind::Kind;
 use crate::rows::read_error::SourceError;
-use crate::sqlite::backup::{self, Contents};
+use crate::sqlite::backup;
+use crate::rows::backup_contents::Contents;
 use crate::sqlite::vfs::arriving_pages::ArrivingPages;
 use crate::store;
 use crate::telemetry::Chain;
@@ -101,7 +103,6 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
     else {
         return Ok(path.to_owned());
     };
-    crate::sqlite::vfs::install();
     let mut backups = Vec::new();
     for name in durable::list(&dir).map_err(CtlError::file("read", &dir))? {
         let file = dir.join(&name);
@@ -196,7 +197,6 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 /// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
 /// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
 pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
-    crate::sqlite::vfs::install();
     let path = &resolve_path(path)?;
     let dir = DataDir::new(durable::parent(path));
     let mut node_files = dir.data_files().to_vec();
@@ -221,7 +221,6 @@ pub(super) fn examine_received(
     if !pages.are_intact() {
         return examine(path);
     }
-    crate::sqlite::vfs::install();
     let mut source = open(path)?;
     source.set_sort_dir(durable::parent(path));
     source.sort();

@@ -28,7 +28,6 @@ pub(super) fn require_root_and_systemd() -> Result<(), Refusal> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Refusal::NotRoot);
     }
-    crate::sqlite::vfs::install();
     Ok(())
 }
 

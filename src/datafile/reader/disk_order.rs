@@ -14,7 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use super::{Reader, RowSink, Source, StopScan};
+use super::{Reader, Source};
+use crate::rows::sink::{RowSink, StopScan};
 use crate::fs::durable;
 use crate::redb::check::Trees;
 use crate::redb::leaves::Leaf;

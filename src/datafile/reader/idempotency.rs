@@ -1,9 +1,11 @@
 //! The idempotent writes that a source remembers.
 
-use super::{IdempotentSink, Reader, Source, StopScan};
+use crate::rows::sink::{IdempotentSink, StopScan};
+use super::{Reader, Source};
 use crate::model::idempotency::IdempotencyRecord;
 use crate::redb::tables;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 
 impl Source {
     /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns
@@ -26,7 +28,7 @@ impl Source {
                     return Ok(());
                 }
                 match reader.scan_idempotency(tables::IDEMPOTENCY, &mut checked) {
-                    Ok(()) | Err(EngineError::Stopped) => {}
+                    Ok(()) | Err(RedbError::Stopped) => {}
                     Err(error) => return Err(self.corrupt(error)),
                 }
             }

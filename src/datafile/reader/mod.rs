@@ -9,9 +9,10 @@ mod page_by_page;
 mod peek;
 mod raft_log;
 pub(crate) mod salvage;
+pub mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
-pub(crate) mod unknown_tables;
+mod unknown_tables;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
+use crate::sqlite::InterruptHandle;
 use self::disk_order::Sorting;
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub(crate) use self::page_by_page::CheckedPairs;
 pub(crate) use self::peek::legacy_node_ids;
-pub use self::unknown_tables::FileRole;
 use crate::model::checksum::{Coverage, RowSum};
 use crate::model::expiry::Expiries;
 use crate::model::{later_legacy, raft_metadata};
@@ -35,29 +36,16 @@ use crate::redb::read::RedbReader;
 use crate::redb::tables;
 use crate::rows::kind::Kind;
 use crate::rows::metadata::Metadata;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 use crate::sqlite::read::SqliteReader;
+use crate::redb::tables::FileRole;
+use crate::rows::sink::RowSink;
 
-/// Receives rows in key order; an error ends the scan.
-pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
 
-/// Receives the entries of a log by their index, in ascending order; an error ends the scan.
-pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), StopScan>;
 
-/// Receives idempotent writes in the order of the Raft log: the index of the entry, the client's
-/// key, the record; an error ends the scan.
-pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), StopScan>;
 
-/// Returned by a sink to end the scan.
-#[derive(Debug)]
-pub(crate) struct StopScan;
 
-impl StopScan {
-    /// The result for a sink to return: the scan continues unless `is_done`.
-    pub(crate) fn when(is_done: bool) -> Result<(), Self> {
-        if is_done { Err(Self) } else { Ok(()) }
-    }
-}
 
 #[derive(Debug)]
 enum Reader {
@@ -264,7 +252,7 @@ impl Source {
         self.commit
     }
 
-    fn corrupt(&self, source: EngineError) -> SourceError {
+    fn corrupt(&self, source: RedbError) -> SourceError {
         let mut error = source.in_file(&self.path);
         if let Some(trees) = self.trees() {
             error = trees.explain(error);
@@ -391,7 +379,7 @@ impl Source {
         };
         let membership = records.get(raft_metadata::LAST_MEMBERSHIP);
         if membership.is_some_and(|bytes| later_legacy::is_membership(bytes)) {
-            return Err(SourceError::later_legacy(&self.path));
+            return Err(SourceError::LaterLegacy(self.path.clone()));
         }
         Metadata::new(records).map_err(|source| SourceError::Record {
             path: self.path.clone(),
@@ -415,7 +403,7 @@ impl Source {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
             (_, Reader::Sqlite(reader)) => Ok(reader.scan(sink)?),
             (_, Reader::Redb(reader)) => match reader.scan_from(tables::KV, "", sink) {
-                Ok(()) | Err(EngineError::Stopped) => Ok(()),
+                Ok(()) | Err(RedbError::Stopped) => Ok(()),
                 Err(error) => Err(self.corrupt(error)),
             },
         }
@@ -446,7 +434,7 @@ impl Source {
     }
 
     /// A handle with which another thread can end a long SQLite statement; `None` for redb.
-    pub(crate) fn interrupter(&self) -> Option<rusqlite::InterruptHandle> {
+    pub(crate) fn interrupter(&self) -> Option<InterruptHandle> {
         match &self.reader {
             Reader::Sqlite(reader) => Some(reader.interrupter()),
             _ => None,

@@ -3,11 +3,14 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use super::{FileRole, LockedSource, Reader, RowSink, Source, unless_stopped};
+use crate::redb::tables::FileRole;
+use super::{LockedSource, Reader, Source, unless_stopped};
+use crate::rows::sink::RowSink;
 use crate::redb::header::Header;
 use crate::redb::read::RedbReader;
 use crate::redb::tables;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 
 impl LockedSource {
     /// Opens a redb file that fits `role`. Whatever is then read from it can be trusted.
@@ -71,7 +74,7 @@ impl CheckedPairs {
     /// Hands the pairs from `first` on to `sink`, in key order, until it returns an error.
     pub(crate) fn scan(&self, first: &str, sink: RowSink<'_>) -> Result<(), SourceError> {
         match self.tables.scan_from(tables::KV, first, sink) {
-            Ok(()) | Err(EngineError::Stopped) => Ok(()),
+            Ok(()) | Err(RedbError::Stopped) => Ok(()),
             Err(error) => Err(error.in_file(&self.path)),
         }
     }
@@ -87,10 +90,10 @@ impl CheckedPairs {
                 Some(Ok(key)) if key.starts_with(prefix) => format!("{key:?}"),
                 _ => format!("the {end} of the listing"),
             };
-            source = EngineError::Redb(Box::new(CorruptRange {
+            source = RedbError::Redb(Box::new(CorruptRange {
                 after: name(gap.after, "start"),
                 before: name(gap.before, "end"),
-            }));
+            })).into();
         }
         SourceError::Damaged { path, source }
     }
@@ -106,11 +109,11 @@ struct CorruptRange {
 impl SourceError {
     /// What [`CheckedPairs::locate`] has added.
     pub(crate) fn corrupt_range(&self) -> Option<String> {
-        match self {
-            Self::Damaged {
-                source: EngineError::Redb(reason),
-                ..
-            } if reason.is::<CorruptRange>() => Some(reason.to_string()),
+        let Self::Damaged { source, .. } = self else {
+            return None;
+        };
+        match source.downcast_ref()? {
+            RedbError::Redb(reason) if reason.is::<CorruptRange>() => Some(reason.to_string()),
             _ => None,
         }
     }

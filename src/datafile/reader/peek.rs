@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::lock::require_readable_sqlite;
-use super::{FileRole, LockedSource, Reader, Source, identify};
+use crate::redb::tables::FileRole;
+use super::{LockedSource, Reader, Source, identify};
 use crate::redb::check::CommitChoice;
 use crate::redb::read::{EntryScan, RedbReader};
 use crate::rows::kind::Kind;

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{EntrySink, Reader, Source};
+use crate::rows::sink::EntrySink;
+use super::{Reader, Source};
 use crate::redb::read::{EntryScan, RedbReader};
 use crate::redb::tables;
-use crate::rows::read_error::{EngineError, SourceError};
+use crate::redb::error::RedbError;
+use crate::rows::read_error::SourceError;
 
 impl Source {
     /// How many entries the log has.
@@ -20,7 +22,7 @@ impl Source {
         sink: EntrySink<'_>,
     ) -> Result<(), SourceError> {
         match self.redb()?.scan_entries(tables::RAFT_LOG, which, sink) {
-            Ok(()) | Err(EngineError::Stopped) => Ok(()),
+            Ok(()) | Err(RedbError::Stopped) => Ok(()),
             Err(error) => Err(self.corrupt(error)),
         }
     }
@@ -35,7 +37,7 @@ impl Source {
     fn redb(&self) -> Result<&RedbReader, SourceError> {
         match &self.reader {
             Reader::Redb(reader) => Ok(reader),
-            Reader::Sqlite(_) => Err(SourceError::sqlite_for_redb(&self.path)),
+            Reader::Sqlite(_) => Err(SourceError::SqliteForRedb(self.path.clone())),
         }
     }
 }

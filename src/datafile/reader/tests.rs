@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::*;
 use crate::os::exit::Exit;
 use crate::redb::header::Header;
-use crate::redb::leaves::OrderHash;
+use crate::rows::order_hash::OrderHash;
 use crate::redb::tree;
 use crate::sqlite::SCHEMA;
 
@@ -141,7 +141,6 @@ proptest! {
         rows in rows(),
         removed in 0..60_usize,
     ) {
-        crate::sqlite::vfs::install();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state-machine.db");
         write_sqlite(&path, &rows, removed);

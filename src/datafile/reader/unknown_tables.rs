@@ -1,51 +1,10 @@
 //! Refuses a source that has data which a copy would leave behind.
 
 use super::{Reader, Source};
-use crate::redb::tables;
 use crate::rows::read_error::SourceError;
+use crate::redb::tables::FileRole;
 
-/// What a redb file holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileRole {
-    /// Keys, values and their metadata.
-    StateMachine,
-    /// The Raft log.
-    RaftLog,
-}
 
-impl FileRole {
-    fn name(self) -> &'static str {
-        match self {
-            Self::StateMachine => "state machine",
-            Self::RaftLog => "Raft log",
-        }
-    }
-
-    /// The tables that the file must have. redb's repair can turn a corrupt file into an empty
-    /// database, which must not be accepted.
-    fn required_tables(self) -> [&'static str; 2] {
-        match self {
-            Self::StateMachine => [tables::KV, tables::META],
-            Self::RaftLog => [tables::RAFT_LOG, tables::RAFT_META],
-        }
-    }
-
-    /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
-    fn may_have_rows(self, table: &str) -> bool {
-        let optional = match self {
-            Self::StateMachine => [
-                tables::IDEMPOTENCY,
-                tables::IDEMPOTENCY_KEYS,
-                tables::EXPIRY,
-            ]
-            .as_slice(),
-            Self::RaftLog => &[],
-        };
-        self.required_tables().contains(&table)
-            || table == tables::SNAPSHOTS
-            || optional.contains(&table)
-    }
-}
 
 impl Source {
     /// Fails if a redb file lacks a table of `role`, or has rows that a copy would lose. A SQLite

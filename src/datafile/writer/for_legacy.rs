@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crate::model::digest::Digester;
+use crate::rows::read_error::SourceError;
+use crate::redb::build::legacy_snapshot;
+use crate::datafile::reader::Source;
 use crate::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 use crate::redb::build::v2;
 use crate::rows::control::CopyControl;
@@ -72,4 +75,17 @@ pub(crate) fn verify(
         Some(copy) => copy.verify(expected, control),
         None => v2::verify(path, file, expected, control),
     }
+}
+
+/// The length of a legacy snapshot of the verified `source`, or one byte more. Holds one pair at a time.
+pub(crate) fn snapshot_length(source: &Source) -> Result<u64, SourceError> {
+    let mut bytes = legacy_snapshot::Encoder::new(&source.metadata()?.records).finish().len() as u64;
+    let mut pair = Vec::new();
+    source.scan(&mut |key, value| {
+        pair.clear();
+        legacy_snapshot::push_pair(&mut pair, key, value);
+        bytes += pair.len() as u64;
+        Ok(())
+    })?;
+    Ok(bytes)
 }

@@ -230,7 +230,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
         Err(TargetError::Metadata { .. }) => Found::Metadata,
         Err(TargetError::Idempotency { .. }) => Found::Idempotency,
         Err(TargetError::Damaged { .. }) => Found::Corruption,
-        Err(TargetError::Sqlite { .. } | TargetError::Redb { .. }) => Found::Backend,
+        Err(TargetError::Engine { .. }) => Found::Backend,
         Err(other) => panic!("{other}"),
     }
 }

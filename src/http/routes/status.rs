@@ -17,7 +17,7 @@ use crate::model::rfc3339;
 use crate::os::own_unit;
 use crate::protocol::api::responses;
 use crate::raft::{Consistency, RaftStatus};
-use crate::recovery::new_cluster::RecoveryRecord;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::telemetry::recent_events::{RecentEvent, recent};
 
 /// Enough for millions of keys. The rest of the status must arrive even if the disk hangs.

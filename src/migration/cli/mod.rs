@@ -111,7 +111,6 @@ fn convert_files(
     output: &Output<'_>,
     stop: Arc<AtomicBool>,
 ) -> Result<(Record, Vec<LegacyLimit>), ToolError> {
-    crate::sqlite::vfs::install();
     let (source, target) = (&arguments.source, arguments.target.as_path());
     let source = &durable::follow(source).map_err(|error| {
         let path = source.clone();

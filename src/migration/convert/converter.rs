@@ -9,16 +9,18 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use super::original_file::Original;
+use crate::datafile::reader::stream::stream;
 use super::preflight::{self, FreeSpace};
 use super::publish::{NewBackup, Unpublished, file_for_copy};
 use super::{Conversion, Converted, backup, fail_on_problems, open_source};
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::datafile::writer::for_legacy;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::history::{self, Record, Seconds};
+use crate::migration::history::{Record, Seconds};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
 use crate::redb::build::v3;
@@ -26,7 +28,7 @@ use crate::rows::expected::Expected;
 use crate::rows::kind::Kind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
-use crate::rows::stream::{self, ReadSummary};
+use crate::rows::stream::ReadSummary;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::build;
 use crate::sqlite::build::{Purpose, Unverified};
@@ -286,7 +288,7 @@ pub(super) fn write_copy(
         let file = &temporary.file;
         let stop = &control.stop;
         let copy_control = control.copy_control();
-        let copied = stream::stream(source, rows, &copy_control, |feed| {
+        let copied = stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
                 kind if request.for_legacy => {
                     for_legacy::build(kind, path, file, feed, metadata, stop)
@@ -329,7 +331,7 @@ fn compare(
 fn store_record(path: &Path, record: &Record) -> Result<(), MigrationError> {
     let connection = sqlite::open(path, Access::Write).map_err(TargetError::from)?;
     let failed = TargetError::sqlite("write the record to", path);
-    history::store(&connection, record).map_err(failed)?;
+    sqlite::migration_record::insert(&connection, &record.id, &record.completed_at, &record.source_fingerprint, record).map_err(failed)?;
     connection.close().map_err(|(_, source)| failed(source))?;
     Ok(())
 }

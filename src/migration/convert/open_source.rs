@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::backup;
-use crate::datafile::reader::{FileRole, Identity, LockedSource, Source};
+use crate::sqlite::InterruptHandle;
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::{Identity, LockedSource, Source};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
 use crate::redb::check::CommitChoice;
@@ -104,7 +106,7 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
 /// The handles that measure the progress of a long step and interrupt it.
 struct ProgressProbe {
     overlay: Option<Overlay>,
-    interrupter: Option<rusqlite::InterruptHandle>,
+    interrupter: Option<InterruptHandle>,
     /// The estimate of [`bytes_to_read`].
     total: u64,
 }

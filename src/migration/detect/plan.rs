@@ -8,7 +8,7 @@ use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
 use super::start_problem::StartProblem;
 use crate::config::cluster_record::ClusterRecord;
-use crate::datafile::reader::FileRole;
+use crate::redb::tables::FileRole;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::history::Record;

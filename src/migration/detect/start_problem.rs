@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
+use crate::rows::read_error::SourceError;
 use super::decide::table::StartRefusal;
 use super::facts::host_evidence::HostEvidence;
 use super::facts::prior_data::PriorData;
@@ -192,7 +193,7 @@ impl StartProblem {
         match self {
             Self::Failed(MigrationError::Refused(_) | MigrationError::Preflight(_)) => false,
             Self::Failed(error) => {
-                let is_later_legacy = error.source_error().is_some_and(|it| it.is_later_legacy());
+                let is_later_legacy = matches!(error.source_error(), Some(SourceError::LaterLegacy(_)));
                 !is_later_legacy && error.exit() != Exit::Permission
             }
             _ => false,

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use super::raft_log::stored_log::StoredLog;
+use crate::datafile::writer::for_legacy::snapshot_length;
 use super::standalone;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
@@ -12,7 +14,6 @@ use crate::migration::convert::preflight::{self, PlannedWrites};
 use crate::model::log_records::{IDENTITY, NodeIdentity};
 use crate::model::raft_metadata::{LogId, Membership};
 use crate::os::exit::Exit;
-use crate::redb::build::legacy_snapshot;
 use crate::rows::kind::Kind;
 
 /// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
@@ -110,7 +111,7 @@ impl DataSummary {
     pub(crate) fn legacy_snapshot_bytes(&self) -> u64 {
         let measured = self
             .open()
-            .and_then(|source| legacy_snapshot::measure(&source).ok());
+            .and_then(|source| snapshot_length(&source).ok());
         measured.unwrap_or_else(|| self.state_length())
     }
 

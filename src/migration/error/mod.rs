@@ -111,7 +111,7 @@ pub enum MigrationError {
         /// The database.
         path: PathBuf,
         /// SQLite's reason.
-        source: rusqlite::Error,
+        source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
@@ -230,8 +230,7 @@ impl MigrationError {
                 Some(redb::Error::Io(error)) => Some(error),
                 _ => error.downcast_ref::<std::io::Error>(),
             };
-            let failure = error.downcast_ref::<rusqlite::Error>();
-            let sqlite_is_full = failure.is_some_and(sqlite::is_full);
+let sqlite_is_full = error.downcast_ref().is_some_and(sqlite::is_full);
             let reason = io
                 .and_then(Exhausted::of)
                 .filter(|reason| reason.is_space());
@@ -266,7 +265,7 @@ mod tests {
     fn open_error(code: i32) -> MigrationError {
         let source = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
-        let error = TargetError::Open(OpenError::Sqlite { path, source });
+        let error = TargetError::from(OpenError::Sqlite { path, source });
         MigrationError::Target(error).normalize(Path::new("/data/state-machine.db"), 1 << 20)
     }
 
@@ -287,7 +286,7 @@ mod tests {
     fn missing_inodes_are_reported_without_byte_counts() {
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, Exhausted::Inodes);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
-        let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
+        let error = MigrationError::Target(TargetError::from(OpenError::File { path, source }));
         let error = error.normalize(Path::new("/data/state-machine.db"), 1 << 20);
         assert_eq!(
             error.to_string(),
@@ -300,7 +299,7 @@ mod tests {
     fn a_need_that_is_unknown_is_not_reported() {
         let source = std::io::Error::from(std::io::ErrorKind::StorageFull);
         let path = PathBuf::from("/data/raft-log.redb.aspen-tmp");
-        let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
+        let error = MigrationError::Target(TargetError::from(OpenError::File { path, source }));
         let text = error
             .normalize(Path::new("/data/raft-log.redb"), 0)
             .to_string();
@@ -313,7 +312,7 @@ mod tests {
     fn a_file_size_limit_is_reported_without_byte_counts() {
         let source = std::io::Error::from(std::io::ErrorKind::FileTooLarge);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
-        let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
+        let error = MigrationError::Target(TargetError::from(OpenError::File { path, source }));
         let error = error.normalize(Path::new("/data/state-machine.db"), 1 << 20);
         let text = error.to_string();
         assert!(text.contains("LimitFSIZE="), "{text}");

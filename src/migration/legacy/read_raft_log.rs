@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::datafile::reader::{Source, StopScan};
+use crate::datafile::reader::Source;
+use crate::rows::sink::StopScan;
 use crate::migration::MigrationError;
 use crate::migration::detect::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::error::step::RaftLogError;

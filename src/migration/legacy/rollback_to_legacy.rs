@@ -17,7 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::limits::{DataShape, LegacyLimit, limits};
-use crate::datafile::reader::{FileRole, Source, StopScan};
+use crate::datafile::writer::for_legacy::snapshot_length;
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
+use crate::rows::sink::StopScan;
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Converted, IfExists, file_for_copy, rename_into_place};
@@ -26,7 +29,7 @@ use crate::migration::history::Record;
 use crate::migration::progress::Control;
 use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK};
 use crate::model::raft_metadata::{self, LogId, RecordError};
-use crate::redb::build::{legacy_snapshot, v2};
+use crate::redb::build::v2;
 use crate::redb::read::EntryScan;
 use crate::rows::kind::Kind;
 
@@ -58,7 +61,7 @@ pub(crate) fn inspect(
     let log = CheckedLog::beside(source, metadata.last_applied, control)?;
     opened.check_integrity(FileRole::StateMachine)?;
     let data = DataShape {
-        snapshot_bytes: legacy_snapshot::measure(&opened)?,
+        snapshot_bytes: snapshot_length(&opened)?,
         members: metadata
             .membership
             .map_or(0, |it| it.membership.nodes.len()),

@@ -37,7 +37,8 @@ use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
 use crate::config::values::BackupKind;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;

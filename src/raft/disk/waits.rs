@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::store::Work;
+use crate::raft_log::work::Work;
 
 /// A wait is remembered for one to two of these periods, so a slow disk does not look fast between syncs.
 const PERIOD: Duration = Duration::from_secs(5);

@@ -61,7 +61,7 @@ use crate::fs::names::DataDir;
 use crate::model::raft_metadata::LogId;
 use crate::net::certificate::TlsError;
 use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
-use crate::recovery::new_cluster::RecoveryRecord;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::store::disk_reserve::Space;
 use crate::store::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;

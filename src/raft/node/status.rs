@@ -14,7 +14,7 @@ use crate::raft::liveness::{leadership_transfer, survey};
 use crate::raft::membership::change;
 use crate::raft::router::feature_level;
 use crate::raft::types::{Types, addresses, to_log_id};
-use crate::recovery::new_cluster::RecoveryRecord;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::store::Sizes;
 use crate::store::disk_reserve::Free;
 use crate::telemetry::milliseconds;

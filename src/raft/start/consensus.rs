@@ -35,7 +35,7 @@ use crate::raft::storage::state_machine::{Raft, RaftAdapter};
 use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use crate::raft::types::to_membership;
 use crate::raft_log::Log;
-use crate::recovery::new_cluster::{self, RecoveryRecord};
+use crate::raft::identity::recovery_record::{self, RecoveryRecord};
 use crate::store::{Applied, Range, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
 
@@ -130,7 +130,7 @@ pub(crate) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
-    let recovery = new_cluster::recovery(&log)?;
+    let recovery = recovery_record::read(&log)?;
     Ok(OpenedLog {
         founding: Founding::read(
             &log,

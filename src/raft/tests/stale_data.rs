@@ -301,7 +301,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         cluster.stop(id).await;
     }
     let log = DataDir::new(cluster.dirs[2].path()).raft_log();
-    let recovery = crate::recovery::new_cluster::RecoveryRecord {
+    let recovery = crate::raft::identity::recovery_record::RecoveryRecord {
         command: "new-cluster".into(),
         program: String::new(),
         uid: 0,

@@ -33,7 +33,7 @@ macro_rules! functions {
         ) -> Result<T, TargetError> {
             work().map_err(|error| match $newest(error) {
                 ::redb::Error::Corrupted(defect) => TargetError::corrupt(path, defect),
-                source => TargetError::Redb {
+                source => TargetError::Engine {
                     operation,
                     path: path.to_owned(),
                     source: Box::new(source),

@@ -10,11 +10,9 @@
 use serde::Deserializer as _;
 use serde::de::{MapAccess, Visitor};
 
-use crate::datafile::reader::Source;
 use crate::model::digest::{Digester, RowsDigest};
 use crate::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 use crate::rows::expected::Records;
-use crate::rows::read_error::SourceError;
 
 /// The snapshot's key in its table.
 pub(crate) const KEY: &str = "current";
@@ -33,7 +31,8 @@ fn header(records: &Records) -> Vec<u8> {
     [applied, members, &(ID.len() as u64).to_le_bytes(), ID].concat()
 }
 
-fn push_pair(json: &mut Vec<u8>, key: &str, value: &str) {
+/// Appends a pair to the JSON object, with a comma behind it.
+pub(crate) fn push_pair(json: &mut Vec<u8>, key: &str, value: &str) {
     for (text, separator) in [(key, b':'), (value, b',')] {
         // Writing a string to memory cannot fail.
         let _ = serde_json::to_writer(&mut *json, text);
@@ -71,18 +70,6 @@ impl Encoder {
     }
 }
 
-/// The length of a snapshot of the verified `source`, or one byte more. Holds one pair at a time.
-pub(crate) fn measure(source: &Source) -> Result<u64, SourceError> {
-    let mut bytes = Encoder::new(&source.metadata()?.records).finish().len() as u64;
-    let mut pair = Vec::new();
-    source.scan(&mut |key, value| {
-        pair.clear();
-        push_pair(&mut pair, key, value);
-        bytes += pair.len() as u64;
-        Ok(())
-    })?;
-    Ok(bytes)
-}
 
 /// The digest of the pairs in `snapshot`; `None` if it is malformed, or disagrees with `records`.
 pub(crate) fn digest(snapshot: &[u8], records: &Records) -> Option<RowsDigest> {

@@ -19,7 +19,6 @@ use crate::migration::detect::request::PlanCaller;
 use crate::migration::detect::summary::DataSummary;
 use crate::os::own_unit;
 use crate::service::error::NodeError;
-use crate::sqlite::vfs;
 
 /// The package keeps the program that it replaces under this name.
 const REPLACED_PROGRAM: &str = "/usr/bin/aspen-node.legacy";
@@ -106,7 +105,6 @@ pub(in crate::service) fn require_plain_start(
              memory. {remedy}"
         )));
     }
-    vfs::install();
     if let Ok(Some(data)) = DataSummary::read(&dir)
         && data.membership.nodes.len() > 1
         && cluster.initial_members.is_empty()

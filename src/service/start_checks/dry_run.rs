@@ -17,7 +17,6 @@ use crate::migration::detect::request::PlanCaller;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
 use crate::service::migration_options;
-use crate::sqlite::vfs;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
@@ -103,7 +102,6 @@ pub(in crate::service) fn with_other_errors(
 
 /// The first error has the exit code with which a start would end.
 pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
-    vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     if let Err(held) = lock::require_unused(&dir) {

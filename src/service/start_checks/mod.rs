@@ -39,7 +39,6 @@ use crate::os::own_unit;
 use crate::protocol::advice;
 use crate::raft::{self, StartError};
 use crate::raft_log;
-use crate::sqlite::vfs;
 use crate::telemetry::Chain;
 
 /// Returns the plan, and its errors. Temporary failures come first, then errors in the data, then the
@@ -115,7 +114,6 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
     if error.exit() == Exit::TemporaryFailure || is_closed || durable::has_node_data(dir) {
         return error;
     }
-    vfs::install();
     let (_, errors) = run(loaded, PlanCaller::DryRun, Arc::default());
     match errors
         .into_iter()

@@ -24,7 +24,7 @@ use std::panic::resume_unwind;
 use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
-use crate::datafile::reader::StopScan;
+use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::os::system_resources::memory;
 use crate::os::threads;

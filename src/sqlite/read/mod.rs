@@ -7,7 +7,7 @@
 //! Exclusive locking mode makes SQLite keep the WAL's index in memory instead of in `-shm`. A VFS
 //! without locks keeps SQLite from really taking that lock.
 //!
-//! In both cases SQLite takes no lock. Instead, [`lock_sqlite`](crate::datafile::reader::lock::lock_sqlite) takes the
+//! In both cases SQLite takes no lock. Instead, `datafile` takes the
 //! shared lock that a SQLite reader normally holds. A rollback journal that a killed program left
 //! cannot be replayed without writing to the database, so such a source is refused
 //! ([`hot_journal`]).
@@ -28,7 +28,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::tree_check::TreeCheck;
 use super::vfs::{vfs, vfs_without_locks};
 use super::{OpenError, schema, wal_matches_database};
-use crate::datafile::reader::{IdempotentSink, RowSink, StopScan};
+use crate::rows::sink::{IdempotentSink, RowSink, StopScan};
 use crate::fs::{durable, names, shell_quote};
 use crate::model::expiry::Expiries;
 use crate::os::exit::Exit;

@@ -17,10 +17,8 @@ use self::pairs::SavedPairs;
 use super::pages::PageFile;
 use super::trees::Column;
 use super::{IDEMPOTENCY, KV, META, expiry};
-use crate::datafile::reader::StopScan;
-use crate::datafile::reader::salvage::{
-    OtherTables, Salvaged, SalvagedSink, compare_with_checksum,
-};
+use crate::rows::sink::StopScan;
+use crate::rows::salvaged::{OtherTables, Salvaged, SalvagedSink, compare_with_checksum};
 use crate::model::checksum::RowSum;
 use crate::model::expiry::Expiries;
 use crate::rows::metadata::Metadata;

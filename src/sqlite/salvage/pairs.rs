@@ -9,8 +9,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::layout::{FileLayout, KV_INDEX};
-use crate::datafile::reader::salvage::LostKeys;
-use crate::datafile::reader::{RowSink, StopScan};
+use crate::rows::salvaged::LostKeys;
+use crate::rows::sink::{RowSink, StopScan};
 use crate::model::checksum::RowSum;
 use crate::sqlite::KV;
 use crate::sqlite::pages::PageNumber;

@@ -72,9 +72,9 @@ pub(crate) fn vfs_without_locks() -> &'static CStr {
     VFS_WITHOUT_LOCKS
 }
 
-/// Installs the replacements, once per process. The library calls this function before it opens a
-/// database. Connections that the program opens itself are not affected.
-pub fn install() {
+/// Installs the replacements, once per process. Connections that an embedding program opens itself
+/// are not affected.
+fn install() {
     static DONE: Once = Once::new();
     DONE.call_once(|| {
         if replace_system_calls().is_some() {

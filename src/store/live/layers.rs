@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use crate::datafile::reader::{CheckedPairs, StopScan};
+use crate::datafile::reader::CheckedPairs;
+use crate::rows::sink::StopScan;
 use crate::fs::{durable, names};
 use crate::migration::live::LiveSource;
 use crate::model::entry::Entry;

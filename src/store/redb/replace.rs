@@ -14,6 +14,7 @@ use redb::{
 };
 
 use super::read_snapshot::RedbView;
+use crate::datafile::reader::stream::stream;
 use super::write::apply_rows;
 use super::{DatabaseState, RedbBackend, open, read_applied};
 use crate::fs::same_file::ExaminedFile;
@@ -55,7 +56,7 @@ impl RedbBackend {
         let file = durable::create_new(&temporary)?;
         let rows = source.rows()?;
         let control = CopyControl::unwatched(&self.stop);
-        let built = stream::stream(&mut source, rows, &control, |feed| {
+        let built = stream(&mut source, rows, &control, |feed| {
             v3::build(&temporary, &file, feed, &metadata, &self.stop)
         });
         drop(source);

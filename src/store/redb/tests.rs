@@ -1,7 +1,8 @@
 //! Tests that apply only to redb. The tests for all backends are in `storage::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::migration::detect::facts::corrupt_records::require_usable;
 use crate::model::entry::Request;
 use crate::redb::build::v3;

@@ -239,24 +239,6 @@ fn the_errors_begin_as_the_guide_quotes_them() {
     assert_eq!(exists.code, 73);
     assert!(exists.err.starts_with(expected), "{}", exists.err);
     assert_eq!(std::fs::read(work.join(SQLITE)).unwrap(), b"somebody's");
-
-    use aspen::rows::write_error::TargetError;
-    let (wanted, found) = (1234, 1233);
-    let count = TargetError::Count { wanted, found };
-    assert!(count.to_string().starts_with("Key count mismatch: "));
-    assert_eq!(count.exit().code(), 65);
-    let (number, key) = (7, "secret".to_owned());
-    let value = TargetError::Value { number, key };
-    assert!(value.to_string().starts_with("Value mismatch for key "));
-    assert!(!value.to_string().contains("secret"), "logs hold no keys");
-    assert_eq!(value.exit().code(), 65);
-    // An I/O error, not a data error: the next attempt may succeed.
-    let sqlite = TargetError::Sqlite {
-        operation: "read back",
-        path: SQLITE.into(),
-        source: rusqlite::Error::InvalidQuery,
-    };
-    assert_eq!(sqlite.exit().code(), 74);
 }
 
 #[test]

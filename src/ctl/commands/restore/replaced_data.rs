@@ -6,7 +6,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::ctl::error::CtlError;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{DataDir, SET_ASIDE};
 use crate::migration::detect::raft_log::stored_log::StoredLog;

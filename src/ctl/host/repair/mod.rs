@@ -50,7 +50,6 @@ pub(crate) struct RepairOptions {
 }
 
 pub(crate) fn run(options: &RepairOptions, json: bool) -> Result<bool, CtlError> {
-    crate::sqlite::vfs::install();
     if let Some(dir) = &options.data_dir {
         let Some(own) = service_on(dir)? else {
             return repair(&DataDir::new(dir).absolute(), None, options, json);

@@ -102,7 +102,7 @@ fn the_command_of_the_refusal_gives_the_rows_that_redb_would_recover() {
         let recovered = by_redb::pairs(path).unwrap();
         let refusal = checked(path, FileRole::StateMachine).unwrap_err();
         assert!(matches!(refusal, SourceError::LastCommitDamaged { .. }));
-        let command = crate::rows::read_error::drop_commit_command(path).unwrap();
+        let command = crate::migration::detect::messages::commands::drop_commit_command(path).unwrap();
         let ran = std::process::Command::new("sh")
             .args(["-c", &command])
             .output();

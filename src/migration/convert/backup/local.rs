@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::{free_name, list};
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::migration::history;

@@ -239,7 +239,7 @@ proptest! {
             false => write_source!(redb, &path, rows),
         }
         let source = Source::open(&path, Arc::default()).unwrap();
-        let snapshot = crate::redb::build::legacy_snapshot::measure(&source).unwrap();
+        let snapshot = crate::datafile::writer::for_legacy::snapshot_length(&source).unwrap();
         let extra_bytes = if for_legacy { 4 * snapshot } else { 0 };
         let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes, files_to_retire: &[] };
         let measured = measure(&source, planned).unwrap().0 - RESERVE_BYTES;

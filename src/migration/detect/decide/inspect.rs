@@ -208,7 +208,7 @@ fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     let (_, identity) = identify(path)?;
     match identity.kind {
         Kind::Redb => Ok(identity),
-        _ => Err(InspectError::Redb(SourceError::sqlite_for_redb(path))),
+        _ => Err(InspectError::Redb(SourceError::SqliteForRedb(path.to_owned()))),
     }
 }
 

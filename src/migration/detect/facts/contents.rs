@@ -6,7 +6,8 @@ use std::path::Path;
 
 use super::corrupt_records;
 use super::data_files::DataFiles;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::{InvalidLogState, StoredLog};
 use crate::migration::detect::raft_log::{last_writes, stale_ttls};

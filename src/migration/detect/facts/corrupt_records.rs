@@ -7,7 +7,8 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::model::checksum::{CHECKSUM, Checksum, RowSum};

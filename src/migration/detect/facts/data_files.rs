@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::config::values::Backend;
-use crate::datafile::reader::{FileRole, Source, identify};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::{Source, identify};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::detect::decide::inspect::{self, Inventory, Places};

@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::fs::names::{self, DataDir};
+use crate::redb::header::Header;
+use crate::fs::shell_quote::COPY;
 use crate::fs::{durable, shell_quote};
 use crate::input::address::is_address;
 use crate::migration::detect::request::ConfiguredNode;
@@ -68,4 +70,37 @@ pub(super) fn set_files_aside(dir: &Path, files: &[PathBuf]) -> String {
 
 fn new_directory(within: &Path) -> String {
     shell_quote::path(&durable::unused_name(within.join("set-aside")))
+}
+
+/// The command that does to `path` what redb's recovery would: the earlier commit replaces the torn
+/// one in the header. Starting a legacy node for that could make it return to its snapshot.
+///
+/// `None` if the node's other file is beside `path`: a start then decides by that file.
+pub(crate) fn drop_commit_command(path: &Path) -> Option<String> {
+    let dir = DataDir::new(durable::parent(path));
+    let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));
+    let states = [dir.redb(), dir.sqlite()];
+    let logs = [dir.raft_log(), dir.legacy_sqlite_log()];
+    if names::is_among(path, &states) && has_any(&logs)
+        || names::is_among(path, &logs) && has_any(&states)
+    {
+        return None;
+    }
+    let [earlier, torn] = Header::read(&durable::open(path).ok()?)
+        .ok()?
+        .slots_for_rollback()?;
+    let copy = shell_quote::path(&durable::unused_name(names::with_suffix(
+        path,
+        ".set-aside",
+    )));
+    let (path, from, to, bytes) = (
+        shell_quote::path(path),
+        earlier.start,
+        torn.start,
+        torn.len(),
+    );
+    Some(format!(
+        "{COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
+         seek={to} count={bytes} conv=notrunc,fsync iflag=nofollow oflag=nofollow"
+    ))
 }

@@ -6,8 +6,10 @@
 use std::path::Path;
 
 use super::commands::{restore_in, set_files_aside, set_node_aside};
+use super::commands::drop_commit_command;
 use super::{between_clusters, restored};
-use crate::datafile::reader::{FileRole, Source, legacy_node_ids};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::{Source, legacy_node_ids};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
@@ -24,7 +26,7 @@ use crate::protocol::advice::{
     BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
 };
 use crate::redb::check::CommitChoice;
-use crate::rows::read_error::{SourceError, drop_commit_command};
+use crate::rows::read_error::SourceError;
 use crate::sqlite::read::SqliteError;
 use crate::sqlite::{OpenError, SCHEMA_CORRUPT};
 use crate::telemetry::Chain;
@@ -177,14 +179,16 @@ fn corrupt_file(error: &MigrationError) -> Option<&Path> {
 /// The file in which `error` has found corruption, unless it is the system that has failed.
 pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
     match error {
-        SourceError::SqliteOpen(error) => corrupt_database(error),
-        SourceError::WrongContent { path, .. } if error.is_sqlite_for_redb() => Some(path),
-        SourceError::NotADatabase { path, .. }
+        SourceError::Engine(_) => match error.engine() {
+            Some(SqliteError::Read { path, .. } | SqliteError::Row { path, .. }) => Some(path),
+            None => corrupt_database(error.engine()?),
+        },
+        SourceError::SqliteForRedb(path)
+        | SourceError::NotADatabase { path, .. }
         | SourceError::Header { path, .. }
         | SourceError::Damaged { path, .. }
         | SourceError::LastCommitDamaged { path, .. }
-        | SourceError::SqliteDamaged { path, .. }
-        | SourceError::Sqlite(SqliteError::Read { path, .. } | SqliteError::Row { path, .. })
+        | SourceError::CorruptRows { path, .. }
         | SourceError::Record {
             path,
             source: RecordError::Damaged { .. },

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::commands::set_database_aside;
-use crate::datafile::reader::{FileRole, Source};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};

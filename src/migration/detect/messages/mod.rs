@@ -208,7 +208,7 @@ pub(crate) fn event_of_failure(error: &MigrationError) -> &'static str {
         (MigrationError::Refused(_), _) => events::START_REFUSED,
         (MigrationError::RaftLog(_), _) => events::SOURCE_DAMAGED,
         (_, Some(SourceError::InUse(_))) => events::DATA_DIR_LOCKED,
-        (_, Some(error)) if error.is_later_legacy() => events::START_REFUSED,
+        (_, Some(SourceError::LaterLegacy(_))) => events::START_REFUSED,
         (_, Some(error)) if error.exit() == Exit::Data => events::SOURCE_DAMAGED,
         _ => events::MIGRATION_FAILED,
     }

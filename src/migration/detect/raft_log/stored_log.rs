@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::datafile::reader::{FileRole, Source, StopScan};
+use crate::redb::tables::FileRole;
+use crate::datafile::reader::Source;
+use crate::rows::sink::StopScan;
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
 use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
@@ -278,7 +280,7 @@ pub(crate) fn decode_entry(
     bytes: &[u8],
 ) -> Result<Entry, MigrationError> {
     if log.identity().is_legacy() && later_legacy::is_entry(bytes) {
-        return Err(SourceError::later_legacy(log.path()).into());
+        return Err(SourceError::LaterLegacy(log.path().to_owned()).into());
     }
     let path = || log.path().to_owned();
     let entry = Entry::decode(bytes).map_err(|source| RaftLogError::Entry {

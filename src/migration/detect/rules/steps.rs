@@ -1,7 +1,7 @@
 //! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
 
 use crate::config::values::MigrationMode;
-use crate::datafile::reader::FileRole;
+use crate::redb::tables::FileRole;
 use crate::fs::names::{self, DataDir};
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::facts::DirectoryFacts;

@@ -317,7 +317,7 @@ fn a_repeated_key_is_an_error() {
     let rows = numbered(1, 10, 100);
     let database = Database::new();
     let result = database.build(rows.iter().chain(&rows), |_| {});
-    assert!(matches!(result, Err(TargetError::Sqlite { .. })));
+    assert!(matches!(result, Err(TargetError::Engine { .. })));
 }
 
 #[test]

@@ -1,0 +1,63 @@
+//! Why a redb file cannot be read, and how that is reported as a [`SourceError`].
+
+use std::path::Path;
+
+use super::header::HeaderError;
+use super::tree::TreeError;
+use crate::model::raft_metadata::TooMuchMetadata;
+use crate::rows::read_error::{SourceError, Unsortable};
+
+/// Why a redb file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum RedbError {
+    /// A table or a row has the wrong type, or redb returned an error.
+    #[error("redb: {0}")]
+    Redb(Box<dyn std::error::Error + Send + Sync>),
+    /// Corruption in the file's trees, found by Aspen's own walk, not by redb.
+    #[error(transparent)]
+    Tree(TreeError),
+    /// The metadata table exceeds its size limit.
+    #[error(transparent)]
+    Metadata(#[from] TooMuchMetadata),
+    /// A panic inside redb, which corrupt files can cause.
+    #[error("redb failed internally: {0}")]
+    Panic(String),
+    /// The sink ended the scan.
+    #[error("the scan was stopped")]
+    Stopped,
+}
+
+impl RedbError {
+    pub(crate) fn in_file(self, path: &Path) -> SourceError {
+        let path = path.to_owned();
+        match self {
+            Self::Tree(TreeError::Read(source)) => SourceError::Read { path, source },
+            Self::Tree(TreeError::Foreign) => SourceError::WrongContent {
+                path,
+                wanted: "database",
+                why: self.to_string(),
+            },
+            source => SourceError::Damaged { path, source: source.into() },
+        }
+    }
+}
+
+impl SourceError {
+    /// Adds the file to an error about its header.
+    pub(crate) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
+        move |source| match source {
+            // A failed read says nothing about the content.
+            HeaderError::Read(source) => Self::read(path)(source),
+            source => Self::Header {
+                path: path.to_owned(),
+                source: source.into(),
+            },
+        }
+    }
+}
+
+impl From<TreeError> for Unsortable {
+    fn from(error: TreeError) -> Self {
+        Self::Tree(error.into())
+    }
+}
