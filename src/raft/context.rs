@@ -25,7 +25,7 @@ pub(super) struct Context {
     /// This node.
     pub(super) id: u64,
     pub(super) log: Log,
-    pub(super) state_machine: Arc<dyn StateMachine>,
+    pub(super) state_machine: Arc<StateMachine>,
     pub(super) condition: Arc<ApplyCondition>,
     pub(super) space: Arc<Space>,
     pub(super) raft: Raft,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::store::StorageError;
+use crate::protocol::api::corruption::CORRUPT;
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
 
@@ -19,6 +20,9 @@ pub enum RequestError {
     /// This node knows that its data is corrupt, and does not serve it: nothing was done.
     #[error("{0}")]
     Corrupt(String),
+    /// The leader knows that its data is corrupt, and cannot decide this write: nothing was done.
+    #[error("nothing was done: {0}")]
+    CorruptLeader(String),
     /// The disk is full or nearly full: the request was refused, and nothing was done.
     #[error("{0}")]
     DiskFull(String),
@@ -67,6 +71,15 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// The error for a leader's `WriteResult::Stalled`. The peer protocol has no result for corruption, so
+    /// the leader names it in the `reason`.
+    pub(super) fn stalled_leader(reason: String) -> Self {
+        if reason.contains(CORRUPT) {
+            return Self::CorruptLeader(reason);
+        }
+        Self::Stalled(reason)
+    }
+
     /// Whether nothing has failed, and the request must only wait for a live migration.
     pub(crate) fn waits_for_switch(&self) -> bool {
         matches!(self, Self::Storage(reason) if matches!(**reason, StorageError::Migrating))
@@ -131,5 +144,14 @@ mod tests {
             assert_eq!(logged[0]["fields"]["ASPEN_OPERATION"], "scrub");
             assert_eq!(logged[0]["fields"]["ASPEN_PATH"], path);
         }
+    }
+
+    #[test]
+    fn corruption_in_the_words_of_a_leader_becomes_a_variant() {
+        let corrupt = "on node 2, the state machine is damaged (a flipped bit)";
+        let error = RequestError::stalled_leader(corrupt.into());
+        assert!(matches!(error, RequestError::CorruptLeader(_)));
+        let error = RequestError::stalled_leader("on node 2, the disk is slow".into());
+        assert!(matches!(error, RequestError::Stalled(_)));
     }
 }

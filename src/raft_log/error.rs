@@ -109,6 +109,14 @@ pub enum LogError {
         /// The index that it has.
         found: u64,
     },
+    /// A thread of the log has panicked. This is a bug, and says nothing about the file.
+    #[error("a thread of the Raft log {} has panicked: {reason}; this is a bug, please report it", path.display())]
+    Panic {
+        /// The log.
+        path: PathBuf,
+        /// The message of the panic.
+        reason: String,
+    },
     /// The node is stopping.
     #[error("the Raft log is closed; the node is stopping")]
     Closed,
@@ -156,7 +164,7 @@ impl LogError {
             | Self::Damaged { .. }
             | Self::Entry { .. }
             | Self::Record { .. } => Exit::Data,
-            Self::Order { .. } | Self::Closed => Exit::Software,
+            Self::Order { .. } | Self::Panic { .. } | Self::Closed => Exit::Software,
         }
     }
 }
@@ -188,6 +196,7 @@ impl From<LogError> for io::Error {
                 open::io_error(source).map_or(io::ErrorKind::Other, io::Error::kind)
             }
             LogError::Order { .. } => io::ErrorKind::InvalidInput,
+            LogError::Panic { .. } => io::ErrorKind::Other,
             LogError::Closed => io::ErrorKind::BrokenPipe,
             _ => io::ErrorKind::InvalidData,
         };

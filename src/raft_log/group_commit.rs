@@ -88,8 +88,8 @@ impl QueueWriter {
     /// that wait for this thread would wait forever.
     pub(super) fn run(mut self) -> Result<(), LogError> {
         panics::contained(|| self.write_until_closed()).unwrap_or_else(|reason| {
-            let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
-            let error = LogError::of("write to", &self.queue.file.path, error);
+            let path = self.queue.file.path.clone();
+let error = LogError::Panic { path, reason };
             self.fail(&error);
             Err(error)
         })

@@ -180,10 +180,9 @@ impl WalFlusher {
 
 impl FlusherJob {
     fn run(self, queue: &WriteQueue, disk: &dyn Disk) -> JobResult {
-        let path = &queue.file.path;
         panics::contained(|| self.execute(queue, disk)).unwrap_or_else(|reason| {
-            let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
-            JobResult::Flushed(Err(LogError::of("write to", path, error)))
+            let path = queue.file.path.clone();
+JobResult::Flushed(Err(LogError::Panic { path, reason }))
         })
     }
 

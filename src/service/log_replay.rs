@@ -17,7 +17,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Checks whether entries of the log are being applied.
 pub(super) struct ReplayWatcher<'a> {
     service: &'a Lifecycle,
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     lock: LockReport,
     was_locked: bool,
     /// As of the previous check.
@@ -28,7 +28,7 @@ impl<'a> ReplayWatcher<'a> {
     /// Tells the start's watchdog that the replay begins, for a node that starts with `options`.
     pub(super) fn new(
         service: &'a Lifecycle,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Arc<StateMachine>,
         options: &Options,
     ) -> Self {
         service.watchdog.step(StartStage::Replay.name());
@@ -66,6 +66,6 @@ impl<'a> ReplayWatcher<'a> {
     }
 }
 
-fn applied_index(state_machine: &dyn StateMachine) -> Option<u64> {
+fn applied_index(state_machine: &StateMachine) -> Option<u64> {
     state_machine.applied().last_applied.map(|id| id.index)
 }

@@ -47,6 +47,7 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::progress::{ProgressSinks, StartStage};
+use crate::config::values::Backend;
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 use self::start_checks::check_manual_start;
@@ -61,7 +62,7 @@ use crate::migration::MigrationOptions;
 use crate::os::blocking_pool::blocking;
 use crate::os::systemd_notify::Notify;
 use crate::raft;
-use crate::store::{LiveEngine, StateMachine};
+use crate::store::StateMachine;
 use crate::telemetry::events;
 
 /// Name and version, for the record of a migration.
@@ -82,11 +83,9 @@ struct Lifecycle {
 
 /// The open state machine, and what the later steps need to know about it.
 struct OpenStorage {
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     /// The backend when it was opened. A live migration changes that of `state_machine`.
-    backend: &'static str,
-    /// The same state machine, if it is to be migrated while it serves.
-    live_backend: Option<Arc<LiveEngine>>,
+    backend: Backend,
     /// See [`raft::Options::waits_for_leader`]. The plan of the start decides it.
     waits_for_leader: bool,
 }

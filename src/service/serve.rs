@@ -238,7 +238,7 @@ async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
 /// Finds out why consensus failed. If another program has overwritten the state machine's file,
 /// returns that error instead of `reason`. The exit code of that error keeps the service manager
 /// from restarting the node while the other program may still be writing.
-async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>) -> NodeError {
+async fn cause_of_failure(reason: String, state_machine: &Arc<StateMachine>) -> NodeError {
     match detect_overwrite(state_machine).await {
         Some(overwritten) => overwritten.into(),
         None => NodeError::Failed(reason),
@@ -247,7 +247,7 @@ async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>)
 
 /// The error of a state machine whose file is no longer its own. `None` also if the check gives no
 /// answer in time.
-async fn detect_overwrite(state_machine: &Arc<dyn StateMachine>) -> Option<StorageError> {
+async fn detect_overwrite(state_machine: &Arc<StateMachine>) -> Option<StorageError> {
     let state_machine = Arc::clone(state_machine);
     let check = blocking(move || state_machine.require_own_content().err());
     let finished = timeout(DATA_CHECK_INTERVAL, check).await.ok()?;
@@ -258,7 +258,7 @@ async fn detect_overwrite(state_machine: &Arc<dyn StateMachine>) -> Option<Stora
 /// run in the blocking pool, so a disk that hangs does not block the event loop.
 async fn wait_for_data_loss(
     locked: &Arc<LockedDir>,
-    state_machine: &Arc<dyn StateMachine>,
+    state_machine: &Arc<StateMachine>,
 ) -> NodeError {
     let mut polls = interval(DATA_CHECK_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -21,7 +21,7 @@ use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::system_resources::sigbus;
 use crate::os::threads;
 use crate::raft::{self, Node, StartError};
-use crate::store::{self, LiveEngine, StateMachine, StorageError, disk_reserve};
+use crate::store::{self, StateMachine, StorageError, disk_reserve};
 use crate::telemetry::{self, events};
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
@@ -176,7 +176,7 @@ impl Lifecycle {
     async fn start_raft_node(
         &self,
         dir: &DataDir,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Arc<StateMachine>,
         options: raft::Options,
         signals: &mut Signals,
     ) -> Result<Option<Node>, NodeError> {
@@ -220,7 +220,7 @@ impl Lifecycle {
         self.watchdog.end();
         self.app_state.set(NodePhase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
-        let backend = storage.backend;
+        let backend = storage.backend.name();
         let address = server.address;
         let scheme = self.configuration.access.scheme();
         tracing::info!(
@@ -250,19 +250,13 @@ fn open_state_machine(
     pool_size: u32,
 ) -> Result<OpenStorage, StorageError> {
     private_files::close_data(dir);
-    let mut live_backend = None;
-    let state_machine: Arc<dyn StateMachine> = match files.to_open {
+    let state_machine = match files.to_open {
         Begun::Prepared(prepared) => store::open(&prepared, pool_size)?,
-        Begun::Live(source) => {
-            let backend = Arc::new(LiveEngine::open(*source, dir, pool_size)?);
-            live_backend = Some(Arc::clone(&backend));
-            backend
-        }
+        Begun::Live(source) => Arc::new(StateMachine::open_live(*source, dir, pool_size)?),
     };
     Ok(OpenStorage {
         backend: state_machine.backend(),
         state_machine,
-        live_backend,
         waits_for_leader: files.waits_for_leader,
     })
 }

@@ -97,7 +97,8 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 pub(crate) const SEARCH_INDEX: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
-/// The `cure` of an [`OpenError::Foreign`] that no statement corrects.
+
+/// What a message says in place of a remedy for [`OpenError::Foreign`].
 pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
 
 /// A state machine file that cannot be opened.
@@ -151,14 +152,14 @@ pub enum OpenError {
         table: &'static str,
     },
     /// A state machine whose schema has an object that no release of Aspen creates.
-    #[error("Failed to open SQLite database {}: it holds {found}, which no release of Aspen wrote; {cure}", path.display())]
+    #[error("Failed to open SQLite database {}: it holds {found}, which no release of Aspen wrote; {}", path.display(), remedy.as_deref().unwrap_or(SCHEMA_CORRUPT))]
     Foreign {
         /// The database.
         path: PathBuf,
         /// The unexpected object.
         found: String,
-        /// What to do about it.
-        cure: String,
+        /// What to do about it. `None` if no program can have added the object, so the file is corrupt.
+        remedy: Option<String>,
     },
 }
 

@@ -158,11 +158,11 @@ fn known_statements() -> Vec<Vec<String>> {
 pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     let failed = OpenError::sqlite(path);
     super::require_tables(connection, path)?;
-    let foreign = |found, cure| {
+    let foreign = |found, remedy| {
         Err(OpenError::Foreign {
             path: path.to_owned(),
             found,
-            cure,
+            remedy,
         })
     };
     let encoding = connection.query_row("PRAGMA encoding", [], |row| row.get::<_, String>(0));
@@ -170,7 +170,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     if encoding != "UTF-8" {
         return foreign(
             format!("text in {encoding}"),
-            super::SCHEMA_CORRUPT.to_owned(),
+            None,
         );
     }
     let unknown = unknown_objects(connection).map_err(failed)?;
@@ -184,16 +184,16 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         && let Some(level) = records.get(raft_metadata::FEATURE_LEVEL)
         && let Err(later @ RecordError::LaterRelease { .. }) = raft_metadata::feature_level(level)
     {
-        return foreign(found, later.to_string());
+        return foreign(found, Some(later.to_string()));
     }
     let is_later_legacy = |it: &SchemaObject| later_legacy::SCHEMA_OBJECTS.contains(&&*it.name);
     if unknown.iter().any(is_later_legacy) {
-        return foreign(found, later_legacy::UNSUPPORTED.to_owned());
+        return foreign(found, Some(later_legacy::UNSUPPORTED.to_owned()));
     }
     if !unknown.iter().all(SchemaObject::is_removable) {
-        return foreign(found, super::SCHEMA_CORRUPT.to_owned());
+        return foreign(found, None);
     }
-    foreign(found, removal_advice(&unknown, path))
+    foreign(found, Some(removal_advice(&unknown, path)))
 }
 
 /// The first of Aspen's own objects whose definition has changed. What an operator has added is no

@@ -1,6 +1,5 @@
-//! What a backend has to do. `adapter` makes a
-//! [`StateMachine`](super::StateMachine) of it, and has the contracts of the methods of the same
-//! name.
+//! What a backend has to provide. [`StateMachine`](super::StateMachine) calls it, and documents the
+//! methods that have the same name in both.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,18 +7,23 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::compaction::ReadLog;
+use crate::config::values::Backend;
 use super::digest::Digesting;
 use super::disk_reserve::PageGauge;
 use super::running_checksum::Correction;
-use super::{Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError};
+use super::{Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError};
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
 use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
 use crate::rows::metadata::Metadata;
 
+/// Work that reads all data in one read transaction.
+pub(super) type FullScan<'a> = &'a mut dyn FnMut(&dyn ReadSnapshot) -> Result<StateDigests, StorageError>;
+
+/// SQLite, redb or memory.
 pub(super) trait StorageBackend: Send + Sync {
-    const NAME: &'static str;
+    fn kind(&self) -> Backend;
     fn applied(&self) -> Applied;
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError>;
     fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
@@ -29,10 +33,7 @@ pub(super) trait StorageBackend: Send + Sync {
     fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError>;
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
     /// Runs `work` on the data as it is now. The file is not replaced meanwhile.
-    fn with_view<T>(
-        &self,
-        work: impl FnOnce(&dyn ReadSnapshot) -> Result<T, StorageError>,
-    ) -> Result<T, StorageError>;
+    fn with_view(&self, work: FullScan<'_>) -> Result<StateDigests, StorageError>;
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
     /// `None` if the data is in memory.

@@ -19,6 +19,9 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::{Mutex, RwLock};
 
 use super::apply::{MetadataChange, Rows, apply};
+use super::StateDigests;
+use super::backend::FullScan;
+use crate::config::values::Backend;
 use super::backend::{BackendFile, ReadSnapshot, StorageBackend};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
@@ -248,7 +251,9 @@ impl ReadSnapshot for MemoryState {
 }
 
 impl StorageBackend for Memory {
-    const NAME: &'static str = "memory";
+    fn kind(&self) -> Backend {
+Backend::Memory
+}
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let MemoryState { data, applied } = &*self.state.read();
@@ -324,10 +329,7 @@ impl StorageBackend for Memory {
         Ok(applied)
     }
 
-    fn with_view<T>(
-        &self,
-        work: impl FnOnce(&dyn ReadSnapshot) -> Result<T, StorageError>,
-    ) -> Result<T, StorageError> {
+    fn with_view(&self, work: FullScan<'_>) -> Result<StateDigests, StorageError> {
         let state = self.state.read().clone();
         work(&state)
     }

@@ -26,6 +26,8 @@
 //! - In a field, write a path as `%path.display()`, and an error with `%`.
 //! - At the levels info, warn and error, never log a stored key, a stored value or a token.
 
+use crate::config::values::Backend;
+
 /// One event: its name, its `MESSAGE_ID`, and its other journal fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalEvent {
@@ -41,11 +43,11 @@ include!(concat!(env!("OUT_DIR"), "/events.rs"));
 
 /// Emits the line by which operators see that the configured backend is in
 /// use: `INFO aspen::raft: Storage backend initialized: sqlite`.
-pub fn storage_initialized(backend: &str) {
+pub fn storage_initialized(backend: Backend) {
     tracing::info!(
         target: "aspen::raft",
         MESSAGE_ID = STORAGE_INITIALIZED,
-        ASPEN_STORAGE = backend,
+        ASPEN_STORAGE = backend.name(),
         "Storage backend initialized: {backend}",
     );
 }

@@ -406,6 +406,7 @@ impl ActiveClient {
                 error @ (RequestError::NoLeader
                 | RequestError::NoMember(_)
                 | RequestError::Corrupt(_)
+| RequestError::CorruptLeader(_)
                 | RequestError::UpgradeNeeded(_)
                 | RequestError::DiskFull(_)),
             ) => self.clients.history.record_refusal(&error.to_string()),

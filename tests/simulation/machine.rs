@@ -14,7 +14,7 @@ use aspen::migration::live::{self, Begun};
 use aspen::migration::progress::Control;
 use aspen::model::entry::Request;
 use aspen::raft::{self, CommandError, Consistency, Node};
-use aspen::store::{self, CatchUp, LiveEngine, StateDigests, StateMachine};
+use aspen::store::{self, CatchUp, StateDigests, StateMachine};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -205,15 +205,13 @@ impl Machine {
             backend: *self.backend.lock(),
             ..MigrationOptions::new("simulation")
         };
-        let (control, mut migrating, mut copy) = (Control::new(&NoObserver), None, None);
-        let state_machine: Arc<dyn StateMachine> =
-            match live::begin(&locked, &options, LOG_KEEP, &control)? {
-                Begun::Prepared(prepared) => store::open(&prepared, 2)?,
-                Begun::Live(source) => migrating
-                    .insert(Arc::new(LiveEngine::open(*source, &dir, 2)?))
-                    .clone(),
-            };
-        let node = Node::start_with(&dir, state_machine, self.options()).await?;
+        let control = Control::new(&NoObserver);
+        let mut copy = None;
+        let state_machine = match live::begin(&locked, &options, LOG_KEEP, &control)? {
+            Begun::Prepared(prepared) => store::open(&prepared, 2)?,
+            Begun::Live(source) => Arc::new(StateMachine::open_live(*source, &dir, 2)?),
+        };
+        let node = Node::start_with(&dir, Arc::clone(&state_machine), self.options()).await?;
         self.state().node = Some(node.clone());
         for _ in 0..SERVED {
             let (machine, clients) = (Arc::clone(&self), Arc::clone(&self.clients));
@@ -231,7 +229,7 @@ impl Machine {
                 None => sleep(POLL_INTERVAL).await,
                 Some(Command::Stop) => break,
                 Some(Command::Copy) => {
-                    let commit = migrating.as_ref().unwrap().source_commit;
+                    let commit = state_machine.source_commit().unwrap();
                     copy = Some(live::convert_at(&locked, &options, commit, &control)?);
                     self.state().done += 1;
                 }
@@ -241,10 +239,7 @@ impl Machine {
                         stop: &control.stop,
                         progress: &|_| {},
                     };
-                    migrating
-                        .take()
-                        .unwrap()
-                        .switch_to(&copy.take().unwrap(), how)?;
+                    state_machine.switch_to(&copy.take().unwrap(), how)?;
                     self.state().done += 1;
                 }
                 Some(command) => {

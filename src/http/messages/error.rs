@@ -208,9 +208,7 @@ impl From<RequestError> for ApiError {
         let code = match error {
             RequestError::NoLeader => Code::NoLeader,
             RequestError::Corrupt(_) => Code::CorruptNode,
-            // `WriteResult` has no variant for corruption, so a leader's refusal has it in its text.
-            RequestError::NoMember(ref reason) if reason.contains(CORRUPT) => Code::CorruptNode,
-            RequestError::Stalled(ref reason) if reason.contains(CORRUPT) => Code::CorruptLeader,
+            RequestError::CorruptLeader(_) => Code::CorruptLeader,
             RequestError::NoMember(_) => Code::NotMember,
             RequestError::DiskFull(_) => Code::DiskFull,
             RequestError::Locked(_) => Code::StorageLocked,
@@ -327,15 +325,9 @@ mod tests {
     }
 
     #[test]
-    fn corruption_in_the_words_of_a_leader_has_its_code() {
-        let reason = "on node 2, the state machine is damaged (a flipped bit)";
-        for (error, code) in [
-            (RequestError::NoMember(reason.into()), Code::CorruptNode),
-            (RequestError::Stalled(reason.into()), Code::CorruptLeader),
-        ] {
-            let expected = ApiError::new(code, error.to_string());
-            assert_eq!(ApiError::from(error), expected);
-        }
+    fn corruption_of_the_leader_has_its_own_code() {
+        let error = RequestError::CorruptLeader("any words".into());
+        assert_eq!(ApiError::from(error).code(), Code::CorruptLeader);
     }
 
     #[tokio::test]

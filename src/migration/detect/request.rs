@@ -3,12 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::raft_log::stored_log::StoredLog;
-use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
 use crate::config::values::{Backend, MigrationMode};
 use crate::fs::names::DataDir;
-use crate::model::entry::Entry;
 
 /// The start that is to be planned.
 pub(crate) struct StartRequest<'a> {
@@ -16,8 +13,9 @@ pub(crate) struct StartRequest<'a> {
     pub(crate) backend: Backend,
     pub(crate) mode: MigrationMode,
     pub(crate) caller: PlanCaller,
-    /// `None` for a program that only prepares the files. Whether they suit a node is not checked.
-    pub(crate) node: Option<NodeRequest<'a>>,
+    /// The configuration of the node that is to run on the files. `None` for a program that only prepares
+    /// the files: whether they suit a node is then not checked.
+    pub(crate) node: Option<&'a LoadedConfig>,
 }
 
 /// Who asks for the plan.
@@ -31,15 +29,7 @@ pub(crate) enum PlanCaller {
     DryRunWhileRunning,
 }
 
-/// Reads the entries that only the write-ahead log of a Raft log has.
-pub(crate) type ReadWal = fn(&StoredLog) -> Result<Vec<Entry>, StartProblem>;
 
-/// The node that is to run on the files.
-pub(crate) struct NodeRequest<'a> {
-    pub(crate) config: &'a LoadedConfig,
-    /// `storage` owns that format, and this module may not import it.
-    pub(crate) read_wal: ReadWal,
-}
 
 /// Who the node is, and who its peers are, by its settings.
 #[derive(Clone, Debug)]

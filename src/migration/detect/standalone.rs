@@ -40,7 +40,7 @@ impl SourceOverrides {
             );
         }
         let log = log_of(&dir, state);
-        let contents = ContentsReader::open(Some(state), Some(&log)).and_then(|it| it.read(None));
+        let contents = ContentsReader::open(Some(state), Some(&log)).and_then(|it| it.read(false));
         let Ok(contents) = contents else {
             return Self::default();
         };

@@ -26,7 +26,7 @@ pub(super) struct Finding {
 
 /// Fails only if it is stopped.
 pub(super) fn check(
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     log: &Log,
     backups: &BackupReach,
     stop: &Arc<AtomicBool>,
@@ -45,7 +45,7 @@ pub(super) fn check(
 }
 
 fn check_log(
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     log: &Log,
     backups: &BackupReach,
     stopped: &dyn Fn() -> bool,

@@ -25,7 +25,7 @@ const LAST_SCRUB: &str = "last_scrub";
 const PERCENT: u8 = 50;
 
 pub(crate) struct Scrubber {
-    pub(crate) machine: Arc<dyn StateMachine>,
+    pub(crate) machine: Arc<StateMachine>,
     pub(crate) corruption: Arc<CorruptionState>,
     pub(crate) backups: Arc<BackupReach>,
     pub(crate) data_dir: PathBuf,
@@ -43,7 +43,7 @@ pub(crate) struct Scrubber {
 impl Scrubber {
     /// Reads the last result from `log`. It waits for the disk.
     pub(crate) fn load(
-        machine: &Arc<dyn StateMachine>,
+        machine: &Arc<StateMachine>,
         corruption: &Arc<CorruptionState>,
         backups: &Arc<BackupReach>,
         data_dir: &Path,

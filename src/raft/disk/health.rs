@@ -1,7 +1,7 @@
 //! The health of the disk: one value, on one channel, with one logger.
 //!
-//! `write_gate` records the lack of space, `apply_blocked` the locks of other processes, and
-//! `disk_stall` the work that does not advance. Everything else only reads.
+//! `write_gate` records the lack of space, `snapshot` an offer that does not fit, `apply_blocked` the
+//! locks of other processes, and `disk_stall` the work that does not advance. Everything else only reads.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -29,6 +29,8 @@ pub(crate) struct DiskHealth {
     pub(super) low: Option<String>,
     /// An operation waits for space; this names what ran out, and the remedy.
     pub(crate) exhausted: Option<String>,
+    /// The leader has recently offered a snapshot that does not fit on the disk.
+    pub(crate) refused_snapshot: Option<RefusedSnapshot>,
     /// The lock that keeps entries from being applied.
     pub(crate) lock: Option<Lock>,
     /// A current or recent wait for the disk that neither a lack of space nor a lock explains.
@@ -41,9 +43,10 @@ pub(crate) struct DiskHealth {
 }
 
 impl DiskHealth {
-    /// Why writes that add data are refused for lack of space, if they are.
+    /// Why a snapshot, or writes that add data, are refused for lack of space, if they are.
     pub(crate) fn full(&self) -> Option<String> {
-        self.exhausted.clone().or_else(|| self.low.clone())
+        let snapshot = self.refused_snapshot.as_ref().map(|it| it.reason.clone());
+        self.exhausted.clone().or(snapshot).or_else(|| self.low.clone())
     }
 
     /// Describes the stall, or else a disk that is too slow for reads.
@@ -223,6 +226,14 @@ impl HealthChannel {
             _ => {}
         }
     }
+}
+
+/// An offer of a snapshot that was refused for lack of space.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RefusedSnapshot {
+    /// Gives the bytes that are needed, and those that are free.
+    pub(crate) reason: String,
+    pub(crate) at: Instant,
 }
 
 /// A lock that another process holds.

@@ -33,7 +33,7 @@ pub(crate) struct DiskUsage {
 /// Reads the disk usage, and keeps the last result.
 #[derive(Clone)]
 pub(crate) struct DiskUsageReader {
-    pub(crate) state_machine: Arc<dyn StateMachine>,
+    pub(crate) state_machine: Arc<StateMachine>,
     pub(crate) log: Log,
     pub(crate) space: Arc<Space>,
     pub(crate) last: Arc<Mutex<DiskUsage>>,
@@ -42,7 +42,7 @@ pub(crate) struct DiskUsageReader {
 impl DiskUsageReader {
     /// The backend of the state machine.
     pub(crate) fn backend(&self) -> &'static str {
-        self.state_machine.backend()
+        self.state_machine.backend().name()
     }
 
     /// The last known values.

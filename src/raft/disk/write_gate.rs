@@ -25,12 +25,16 @@ use crate::store::disk_reserve::{
 /// twice as long.
 pub(crate) const SPACE_TIME: Duration = Duration::from_secs(5);
 
+/// How long a refused snapshot is reported. A leader repeats its offer twice a second, so after this time
+/// no leader has a snapshot for this node any more.
+const REFUSED_SNAPSHOT_TIME: Duration = Duration::from_secs(30);
+
 /// Decides whether a write may enter the log.
 pub(crate) struct WriteGate {
     /// This node.
     id: u64,
     log: Log,
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     condition: Arc<ApplyCondition>,
     space: Arc<Space>,
     unapplied: Mutex<UnappliedWrites>,
@@ -40,7 +44,7 @@ impl WriteGate {
     pub(crate) fn new(
         id: u64,
         log: &Log,
-        state_machine: &Arc<dyn StateMachine>,
+        state_machine: &Arc<StateMachine>,
         condition: &Arc<ApplyCondition>,
         space: &Arc<Space>,
     ) -> Arc<Self> {
@@ -75,9 +79,9 @@ impl WriteGate {
         format!("on node {}, {what}", self.id)
     }
 
-    /// The health of the disk. The threads that wait for space cannot report it themselves: one of
+    /// Updates the health of the disk, and returns it. The threads that wait for space cannot report it themselves: one of
     /// them is in a signal handler. So each call collects their reasons first.
-    pub(crate) fn health(&self) -> DiskHealth {
+    pub(crate) fn refresh_health(&self) -> DiskHealth {
         self.condition.health.update(|health| {
             health.low = self
                 .space
@@ -86,6 +90,7 @@ impl WriteGate {
                 .map(|shortage| self.describe(shortage));
             let waits = self.log.stalled().or_else(|| self.condition.full());
             health.exhausted = waits.or_else(sigbus::waiting_for_space);
+health.refused_snapshot.take_if(|it| it.at.elapsed() > REFUSED_SNAPSHOT_TIME);
         });
         self.condition.health.now()
     }
@@ -93,7 +98,7 @@ impl WriteGate {
     /// Resolves with the reason once an operation waits for space.
     pub(crate) async fn until_exhausted(&self) -> String {
         loop {
-            match self.health().exhausted {
+            match self.refresh_health().exhausted {
                 Some(reason) => return reason,
                 None => sleep(POLL_INTERVAL).await,
             }
@@ -114,7 +119,7 @@ impl WriteGate {
         if let Some(refusal) = self.condition.corruption.refusal_of_write(self.id) {
             return Some(refusal);
         }
-        let health = self.health();
+        let health = self.refresh_health();
         if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {
             return Some(WriteResult::Locked(self.with_node_id(lock)));
         }

@@ -12,7 +12,7 @@ use crate::telemetry::events;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns once the cluster uses the highest level that this release reads.
-pub(crate) async fn run(local: &LocalNode, machine: &dyn StateMachine) {
+pub(crate) async fn run(local: &LocalNode, machine: &StateMachine) {
     let mut level = machine.applied().feature_level;
     local.cluster.set_feature_level(level);
     while level < compatibility::feature_level() {

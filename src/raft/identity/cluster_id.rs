@@ -40,7 +40,7 @@ pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
 
 /// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
 /// While the cluster has only one member, this function only waits for a second one.
-pub(crate) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
+pub(crate) async fn agree(leader: &LeaderClient, machine: &StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut changes = raft.server_metrics();
     loop {

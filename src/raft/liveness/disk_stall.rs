@@ -99,7 +99,7 @@ async fn observe(context: Context) {
             waited,
             hangs_long: hangs && waited >= LONG_HANG,
         };
-        let stall = next_stall(&context.gate.health(), hangs.then_some(current), is_over);
+        let stall = next_stall(&context.gate.refresh_health(), hangs.then_some(current), is_over);
         condition.health.update(|health| {
             // A stall or a full disk explains slow reads, and has its own message.
             if stall.is_none() && health.exhausted.is_none() {

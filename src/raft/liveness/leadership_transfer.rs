@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::survey::{self, matched};
+use super::survey::{self};
 use crate::protocol::peer::{Answer, Call, Refusal};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
@@ -109,55 +109,7 @@ fn transfer_time(election_timeout: Duration) -> Duration {
     (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
 }
 
-/// Whether a member counts as reachable after this `silence`; false if it has never answered.
-pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
-    silence.is_some_and(|silence| silence <= election_timeout)
-}
 
-/// The successor: `to`, or else the voter with the most entries, if possible one whose recent syncs
-/// were fast. The nodes in `excluded` were asked, and did not answer or cannot write. Fails with
-/// [`Refusal::NotYet`] if no successor is available now.
-fn choose_successor(
-    context: &Context,
-    metrics: &RaftMetrics<Types>,
-    to: Option<u64>,
-    excluded: &BTreeSet<u64>,
-) -> Result<u64, Refusal> {
-    let progress = survey::progress(context);
-    let unavailable_reason = |id| match excluded.contains(&id) {
-        true => Some(format!(
-            "node {id} does not answer, or its disk is slow or takes no writes"
-        )),
-        false => progress.unavailable_reason(id),
-    };
-    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    if let Some(id) = to {
-        require_member(metrics, id)?;
-        if !voters.contains(&id) {
-            let reason =
-                format!("node {id} is a learner, and only a voter can lead; make it a voter first");
-            return Err(Refusal::Refused(reason));
-        }
-        return unavailable_reason(id).map_or(Ok(id), |reason| Err(Refusal::NotYet(reason)));
-    }
-    let others: Vec<u64> = voters.into_iter().filter(|id| *id != metrics.id).collect();
-    if others.is_empty() {
-        return Err(Refusal::Refused("there is no other voter".into()));
-    }
-    let (mut available, mut reasons) = (Vec::new(), Vec::new());
-    for id in others {
-        match unavailable_reason(id) {
-            None => available.push(id),
-            Some(reason) => reasons.push(reason),
-        }
-    }
-    let rank = |id: &u64| (!progress.is_slow(*id), matched(metrics, *id));
-    let successor = available.into_iter().max_by_key(rank);
-    successor.ok_or_else(|| {
-        let reasons = reasons.join("; ");
-        Refusal::NotYet(format!("no other voter can lead now: {reasons}"))
-    })
-}
 
 /// Waits until a voter can be the successor, and refuses after about one election timeout. The wait
 /// is needed because a newly elected leader has not heard from any voter yet.
@@ -174,7 +126,10 @@ async fn wait_for_successor(
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
-        match choose_successor(context, &metrics, to, &excluded) {
+        if let Some(id) = to {
+require_member(&metrics, id)?;
+}
+        match survey::progress(context).successor(to, &excluded) {
             // Ask the successor first: it may have died since its last response. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) => {

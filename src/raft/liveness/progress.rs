@@ -6,9 +6,11 @@
 //! known from its [`Report`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::protocol::report::{LogProgress, Report, Room};
+use crate::protocol::peer::Refusal;
 use crate::raft::disk::waits::Waits;
 use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
 
@@ -31,6 +33,12 @@ const OVERDUE: Duration = Duration::from_millis(300);
 /// flight, and replicating this many takes less time than an election.
 const MAX_LAG: u64 = 1_000;
 
+/// Whether a member counts as reachable after this `silence`; false if it has never answered.
+pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
+    silence.is_some_and(|silence| silence <= election_timeout)
+}
+
+/// What a node knows of its cluster at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(super) id: u64,
@@ -73,11 +81,8 @@ impl Progress {
 
     /// Whether member `id` answers this leader's heartbeats, of which it gets several in one timeout.
     pub(crate) fn is_reachable(&self, id: u64) -> bool {
-        let is_heard = |peer: &Peer| {
-            peer.silence
-                .is_some_and(|time| time <= self.election_timeout)
-        };
-        self.others.get(&id).is_none_or(is_heard)
+        let peer = self.others.get(&id);
+        peer.is_none_or(|peer| is_reachable(peer.silence, self.election_timeout))
     }
 
     /// The `time` of the fastest quorum that has `leader` in it. `None` if too few logs have such `room`.
@@ -161,6 +166,37 @@ impl Progress {
         offers.min().map(|(_, _, id)| id)
     }
 
+    /// The successor for a leadership transfer: the member `to`, or else the voter with the most entries,
+    /// if possible one whose recent syncs were fast. The nodes in `excluded` were asked, and did not answer
+    /// or cannot write. Fails with [`Refusal::NotYet`] if no successor is available now.
+    pub(super) fn successor(&self, to: Option<u64>, excluded: &BTreeSet<u64>) -> Result<u64, Refusal> {
+        let unavailable_reason = |id| {
+            if excluded.contains(&id) {
+                return Some(format!("node {id} does not answer, or its disk is slow or takes no writes"));
+            }
+            self.unavailable_reason(id)
+        };
+        let mut voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
+        if let Some(id) = to {
+            if !voters.contains(&id) {
+                let reason = format!("node {id} is a learner, and only a voter can lead; make it a voter first");
+                return Err(Refusal::Refused(reason));
+            }
+            return unavailable_reason(id).map_or(Ok(id), |reason| Err(Refusal::NotYet(reason)));
+        }
+        voters.remove(&self.id);
+        if voters.is_empty() {
+            return Err(Refusal::Refused("there is no other voter".into()));
+        }
+        let available = voters.iter().copied().filter(|id| unavailable_reason(*id).is_none());
+        let lag = |id| self.others.get(&id).map(|peer| peer.lag);
+        let best = available.max_by_key(|id| (!self.is_slow(*id), Reverse(lag(*id))));
+        best.ok_or_else(|| {
+            let reasons: Vec<_> = voters.into_iter().filter_map(unavailable_reason).collect();
+            Refusal::NotYet(format!("no other voter can lead now: {}", reasons.join("; ")))
+        })
+    }
+
     /// Why neither this leader nor its followers are ready.
     pub(super) fn outage(&self) -> Option<String> {
         // Commits that are far apart end no outage, if every write still times out.
@@ -240,6 +276,8 @@ impl Progress {
         })
     }
 }
+
+
 
 #[cfg(test)]
 mod tests;

@@ -68,7 +68,7 @@ fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {
 
 /// The part of this node's report that is not about the cluster.
 fn own_state(context: &Context) -> Report {
-    let health = context.gate.health();
+    let health = context.gate.refresh_health();
     let waits = *context.condition.waits.lock();
     // A lock on the database counts only by the wait that it causes, so a brief one moves no leadership.
     let may_lead =

@@ -19,6 +19,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::limits::{MAX_MEMBERS, MAX_VOTERS};
+use crate::raft::liveness::progress::is_reachable;
 use crate::protocol::peer::{MemberState, Refusal};
 use crate::raft::Member;
 use crate::raft::context::Context;
@@ -114,7 +115,7 @@ pub(crate) fn with_reachable(
             lag: member.lag,
             last_heard_ms: member.last_heard_ms,
             reachable: from_leader
-                .then(|| leadership_transfer::is_reachable(silence, election_timeout)),
+                .then(|| is_reachable(silence, election_timeout)),
             ..Member::default()
         }
     });

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
+use crate::config::values::Backend;
 use crate::config::values::BackupKind;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::{self, LiveDryRun, PlannedWrites};
@@ -196,7 +197,7 @@ impl Node {
         backup: BackupKind,
     ) -> Result<Option<(LiveDryRun, Option<String>)>, RequestError> {
         self.require_switched()?;
-        if self.0.context.state_machine.backend() != "redb" {
+        if self.0.context.state_machine.backend() != Backend::Redb {
             return Ok(None);
         }
         let dir = DataDir::new(self.0.context.space.dir());
@@ -222,7 +223,7 @@ impl Node {
 /// Passes every pair to `take`. Reads page by page, so that no read transaction stays open for
 /// long.
 fn for_each_pair(
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     take: &mut dyn FnMut(&str, &str),
 ) -> Result<(), StorageError> {
     let mut range = Range {

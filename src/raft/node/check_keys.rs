@@ -40,7 +40,7 @@ impl Node {
         if needed.is_empty() {
             return Ok(());
         }
-        let read = move |machine: &dyn StateMachine| {
+        let read = move |machine: &StateMachine| {
             needed
                 .chunks(1)
                 .try_for_each(|key| machine.get(key).map(drop))

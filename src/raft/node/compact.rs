@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::Node;
+use crate::sqlite::SCHEMA_CORRUPT;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
 use crate::protocol::api::responses::Compacted;
@@ -31,9 +32,10 @@ impl Node {
         });
         match compacting.await.map_err(|_| RequestError::Stopping)? {
             Ok(done) => Ok(done),
-            Err(StorageError::Open(OpenError::Foreign { found, cure, .. })) => Err(
-                CommandError::Refused(format!("a compaction would lose {found}; {cure}")),
-            ),
+            Err(StorageError::Open(OpenError::Foreign { found, remedy, .. })) => {
+                let remedy = remedy.as_deref().unwrap_or(SCHEMA_CORRUPT);
+                Err(CommandError::Refused(format!("a compaction would lose {found}; {remedy}")))
+            }
             Err(error @ StorageError::InUse { .. }) => Err(CommandError::Refused(format!(
                 "nothing was compacted: {error}, and try again"
             ))),

@@ -30,7 +30,7 @@ const PURGE_POLL: Duration = Duration::from_millis(50);
 /// Reads what earlier starts have recorded about corruption, scrubs and backups.
 pub(super) async fn load(
     dir: &DataDir,
-    state_machine: &Arc<dyn StateMachine>,
+    state_machine: &Arc<StateMachine>,
     condition: &ApplyCondition,
     opened: &OpenedLog,
 ) -> Result<(ComparisonState, Arc<BackupReach>), StartError> {

@@ -130,7 +130,7 @@ impl Node {
         &self,
         range: Range,
         consistency: Consistency,
-        scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
+        scan: fn(&StateMachine, &Range) -> Result<QueryResult, StorageError>,
     ) -> Result<QueryResult, RequestError> {
         let target = ReadTarget::Page(range.clone());
         let read = Box::pin(async {

@@ -106,7 +106,7 @@ impl Node {
     /// When log, state machine and configuration do not match, or a file or the peer port fails.
     pub async fn start_with(
         dir: &DataDir,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Arc<StateMachine>,
         options: Options,
     ) -> Result<Self, StartError> {
         let opened = open(dir, &state_machine, &options).await?;
@@ -129,7 +129,7 @@ impl Node {
     async fn start_on(
         mut opened: OpenedLog,
         dir: &DataDir,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Arc<StateMachine>,
         options: Options,
     ) -> Result<Self, StartError> {
         let recovery = opened.recovery.take();
@@ -297,7 +297,7 @@ impl Node {
         let waits = *context.condition.waits.lock();
         // A leader would have given way to a better member, so a load balancer may have no other node.
         let is_too_slow = !is_leader(&context.raft) && waits.sync.current >= TOO_SLOW;
-        let mut health = context.gate.health();
+        let mut health = context.gate.refresh_health();
         if !is_too_slow && waits.for_disk() < LONG_HANG {
             health.stall = None;
         }
@@ -380,7 +380,7 @@ impl Node {
         &self,
         lane: &'static Lane,
         operation: Operation,
-        work: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError> + Send + 'static,
+        work: impl FnOnce(&StateMachine) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, RequestError> {
         let machine = Arc::clone(&self.0.context.state_machine);
         lane.run(move || work(machine.as_ref()))
@@ -401,7 +401,7 @@ async fn blocking_step<T: Send + 'static>(
 /// Begins to watch the health and the free space of the disk.
 async fn watch_disk(
     dir: &DataDir,
-    state_machine: &dyn StateMachine,
+    state_machine: &StateMachine,
     options: &Options,
 ) -> Result<(Arc<ApplyCondition>, Arc<Space>), StartError> {
     let health = HealthChannel::new(options.lock_report.clone(), dir.path());
@@ -414,7 +414,7 @@ async fn watch_disk(
 async fn raft_adapter(
     dir: &DataDir,
     store: &LogStore,
-    state_machine: &Arc<dyn StateMachine>,
+    state_machine: &Arc<StateMachine>,
     condition: &Arc<ApplyCondition>,
     comparison: &ComparisonState,
 ) -> Result<RaftAdapter, StartError> {
@@ -473,10 +473,12 @@ fn peer_service(
         log,
         state_machine,
         space,
+condition,
         ..
     } = client.context.clone();
-    let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&state_machine));
-    let receiver = Receiver::new(raft.clone(), local, machine, dir.received_path());
+let local = Arc::clone(peers.local());
+let machine = Arc::clone(&state_machine);
+    let receiver = Receiver::new(raft.clone(), local, machine, condition, dir.received_path());
     Arc::new(Service {
         disk_usage: DiskUsageReader {
             state_machine,
@@ -500,7 +502,7 @@ fn peer_service(
 /// Opens and checks the log on a thread that may block.
 async fn open(
     dir: &DataDir,
-    state_machine: &Arc<dyn StateMachine>,
+    state_machine: &Arc<StateMachine>,
     options: &Options,
 ) -> Result<OpenedLog, StartError> {
     let options = options.clone();

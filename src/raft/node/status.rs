@@ -208,7 +208,7 @@ impl Node {
         let local = node.context.peers.local();
         let lost_majority =
             leadership_transfer::time_without_majority(&metrics, local, election_timeout).is_some();
-        let (gate, health) = (&node.context.gate, node.context.gate.health());
+        let (gate, health) = (&node.context.gate, node.context.gate.refresh_health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
             _ if local.cluster.fenced().is_some() => "barred",
@@ -249,7 +249,7 @@ impl Node {
                 Some(at) if leads => Some(milliseconds(at.elapsed())),
                 _ => None,
             },
-            backend: node.context.state_machine.backend(),
+            backend: node.context.state_machine.backend().name(),
             sizes: disk_usage.state_machine,
             reclaimable_bytes: disk_usage.reclaimable,
             compaction_bytes: node

@@ -143,7 +143,7 @@ impl Node {
             Some(_) => None,
         };
         let log = node.context.log.clone();
-        if node.context.gate.health().exhausted.is_none() {
+        if node.context.gate.refresh_health().exhausted.is_none() {
             node.context.history.save(&log);
             node.context.timers.save(&log);
         }

@@ -9,7 +9,7 @@
 
 use tokio::time::timeout;
 
-use super::{KnownLeader, LeaderClient};
+use super::{Route, LeaderClient};
 use crate::model::entry::{Idempotent, Request};
 use crate::model::idempotency::{self, Recollection};
 use crate::os::blocking_pool::READS;
@@ -61,7 +61,7 @@ impl LeaderClient {
         if let Some(refusal) = self.write_refusal() {
             return Some(refusal);
         }
-        if !matches!(self.known_leader(), KnownLeader::Me) {
+        if !matches!(self.route(), Route::Me) {
             return Some(WriteResult::NotLeader);
         }
         let machine = self.context.state_machine.clone();

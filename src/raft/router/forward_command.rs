@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
-use super::{KnownLeader, LeaderClient};
+use super::{Route, LeaderClient};
 use crate::protocol::api::responses::NEWCOMER_UNREACHABLE;
 use crate::protocol::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::identity::peer_identities::ProcessClass;
@@ -29,10 +29,10 @@ impl LeaderClient {
         let began = Instant::now();
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
-            let result = match self.known_leader() {
-                KnownLeader::Unknown => Err(Refusal::NotLeader),
-                KnownLeader::Me => self.execute(command.clone()).await,
-                KnownLeader::Other { id, address } => {
+            let result = match self.route() {
+                Route::Unknown => Err(Refusal::NotLeader),
+                Route::Me => self.execute(command.clone()).await,
+                Route::Other { id, address } => {
                     self.forward_command(id, &address, command.clone()).await
                 }
             };

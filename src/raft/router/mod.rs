@@ -98,7 +98,7 @@ pub(super) struct LeaderClient {
 }
 
 /// The leader, if this node knows it and its address.
-enum KnownLeader {
+enum Route {
     Unknown,
     Me,
     Other { id: u64, address: String },
@@ -159,7 +159,7 @@ impl LeaderClient {
                 Some(result) => result,
                 // Do not queue the write while there is no leader. Each attempt clones the request,
                 // which would keep the event loop busy during the election.
-                None if matches!(self.known_leader(), KnownLeader::Unknown) => {
+                None if matches!(self.route(), Route::Unknown) => {
                     WriteResult::NotLeader
                 }
                 None => {
@@ -197,7 +197,7 @@ impl LeaderClient {
                     return Err(RequestError::Locked(reason));
                 }
                 WriteResult::Stalled(reason) if !unconfirmed => {
-                    return Err(RequestError::Stalled(reason));
+                    return Err(RequestError::stalled_leader(reason));
                 }
                 WriteResult::NotLeader if !unconfirmed => match remaining(time_limit) {
                     _ if self.inactive_reason().is_some() => return Err(self.no_leader_error()),
@@ -300,10 +300,10 @@ impl LeaderClient {
     ) -> Result<Option<LogId>, RequestError> {
         // Boxed, or the futures of the callers would nest deeper than the compiler allows.
         let confirming = Box::pin(async {
-            match self.known_leader() {
-                KnownLeader::Unknown => Ok(None),
-                KnownLeader::Me => self.read_index(confirmation).await,
-                KnownLeader::Other { id, address } => {
+            match self.route() {
+                Route::Unknown => Ok(None),
+                Route::Me => self.read_index(confirmation).await,
+                Route::Other { id, address } => {
                     self.request_read_index(id, &address, confirmation).await
                 }
             }
@@ -341,10 +341,10 @@ impl LeaderClient {
     }
 
     pub(super) async fn leaders_report(&self) -> Option<Report> {
-        match self.known_leader() {
-            KnownLeader::Unknown => None,
-            KnownLeader::Me => Some(survey::own_report(&self.context)),
-            KnownLeader::Other { id, .. } => Box::pin(survey::ask(&self.context, id, false)).await,
+        match self.route() {
+            Route::Unknown => None,
+            Route::Me => Some(survey::own_report(&self.context)),
+            Route::Other { id, .. } => Box::pin(survey::ask(&self.context, id, false)).await,
         }
     }
 
@@ -391,21 +391,21 @@ impl LeaderClient {
         leads.then(|| self.context.gate.refusal()).flatten()
     }
 
-    fn known_leader(&self) -> KnownLeader {
+    fn route(&self) -> Route {
         let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
             // A fenced node that is alone would go on leading.
-            _ if self.context.peers.local().cluster.fenced().is_some() => KnownLeader::Unknown,
-            None => KnownLeader::Unknown,
-            Some(id) if id == metrics.id => KnownLeader::Me,
+            _ if self.context.peers.local().cluster.fenced().is_some() => Route::Unknown,
+            None => Route::Unknown,
+            Some(id) if id == metrics.id => Route::Me,
             Some(id) => {
                 let node = metrics.membership_config.get_node(&id);
                 let stored = node.map_or("", |node| &node.addr);
                 match self.context.peers.address(id, stored) {
                     // A joining node hears of a leader before it has the members' addresses.
-                    unknown if unknown.is_empty() => KnownLeader::Unknown,
-                    address => KnownLeader::Other { id, address },
+                    unknown if unknown.is_empty() => Route::Unknown,
+                    address => Route::Other { id, address },
                 }
             }
         }

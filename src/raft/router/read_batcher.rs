@@ -36,7 +36,7 @@ struct PendingRead {
 /// The state machine to read from, and the condition that tracks whether a read hangs.
 #[derive(Clone)]
 struct Store {
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     condition: Arc<ApplyCondition>,
 }
 

@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::requester::Requester;
-use super::{KnownLeader, LeaderClient};
+use super::{Route, LeaderClient};
 use crate::model::entry::Request;
 use crate::os::pauses::{Moment, Pause};
 use crate::protocol::peer::{Answer, Call};
@@ -102,7 +102,7 @@ impl LeaderClient {
         if let Some(result) = self.write_refusal() {
             return vec![result; count];
         }
-        if !matches!(self.known_leader(), KnownLeader::Me) {
+        if !matches!(self.route(), Route::Me) {
             return vec![WriteResult::NotLeader; count];
         }
         let space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
@@ -228,9 +228,9 @@ impl LeaderClient {
                 ((write.request, write.requester), responder)
             })
             .unzip();
-        let results = match self.known_leader() {
-            KnownLeader::Me => self.propose_unless_forgotten(with_after(writes)).await,
-            KnownLeader::Other { id, address } => {
+        let results = match self.route() {
+            Route::Me => self.propose_unless_forgotten(with_after(writes)).await,
+            Route::Other { id, address } => {
                 // Boxed, or a leader would copy this large future with each batch.
                 let mut forwarded = Box::pin(self.forward_writes(id, &address, writes));
                 tokio::select! {
@@ -247,7 +247,7 @@ impl LeaderClient {
                     }
                 }
             }
-            KnownLeader::Unknown => vec![WriteResult::NotLeader; responders.len()],
+            Route::Unknown => vec![WriteResult::NotLeader; responders.len()],
         };
         for (result, responder) in results.into_iter().zip(&mut responders) {
             responder.respond(result);

@@ -5,7 +5,6 @@
 //! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`.
 
 use std::fmt;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +15,14 @@ use futures_util::stream::{self, BoxStream};
 use tonic::{Code, Status, Streaming};
 
 use super::outgoing::SnapshotFiles;
-use super::receive::{internal_error, next_message};
+use super::incoming::IncomingFile;
+use crate::raft::snapshot::incoming::{internal_error, next_message};
 use super::send::read_chunk;
-use crate::fs::durable;
 use crate::os::blocking_pool::blocking;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::store::StateMachine;
-use crate::store::{self, StorageError, disk_reserve};
+use crate::store::StorageError;
 use crate::telemetry::Chain;
 
 /// How long a member may take to make and check its copy. Pings detect one that is gone.
@@ -91,7 +90,7 @@ fn message(number: u64) -> Bytes {
 
 /// The sending end.
 pub(crate) async fn respond(
-    machine: Arc<dyn StateMachine>,
+    machine: Arc<StateMachine>,
     corruption: &CorruptionState,
     files: &SnapshotFiles,
     mut messages: Streaming<Bytes>,
@@ -155,28 +154,12 @@ pub(crate) async fn fetch(
 
 /// Makes the file `to` of `copy`. The caller removes it.
 pub(crate) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), FetchError> {
-    let length = copy.length;
-    let (to, path) = (to.to_owned(), to.to_owned());
-    let created = blocking(move || {
-        store::discard_snapshot(&to)?;
-        disk_reserve::require_room(&to, length)?;
-        Ok::<_, StorageError>(durable::create_new(&to)?)
-    });
-    let file = Arc::new(
-        created
-            .await
-            .map_err(internal_error)?
-            .map_err(internal_error)?,
-    );
-    let mut at = 0;
-    while at < length {
-        let (chunk, file) = (next_message(&mut copy.responses).await?, Arc::clone(&file));
-        let offset = at;
-        at += chunk.len() as u64;
-        let written = blocking(move || file.write_all_at(&chunk, offset)).await;
-        written.map_err(internal_error)?.map_err(internal_error)?;
+    let to = to.to_owned();
+    let created = blocking(move || IncomingFile::create(&to, copy.length)).await;
+    let mut file = created.map_err(internal_error)?.map_err(internal_error)?;
+    while !file.is_complete() {
+        file.write(next_message(&mut copy.responses).await?).await?;
     }
-    // Synced here, where a failed writeback is still reported, and where no entry waits for it.
-    let synced = blocking(move || durable::fsync(&file, &path)).await;
-    Ok(synced.map_err(internal_error)?.map_err(internal_error)?)
+    // Synced before the installation, so that no entry waits for the sync.
+    Ok(file.sync().await?)
 }

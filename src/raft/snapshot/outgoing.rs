@@ -25,7 +25,7 @@ pub(crate) struct SnapshotFile {
 
 /// Makes copies one at a time, because all copies use the same path while they are made.
 pub(crate) struct SnapshotFiles {
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     condition: Arc<ApplyCondition>,
     path: Arc<Mutex<PathBuf>>,
     /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
@@ -52,7 +52,7 @@ impl CompactionTurn {
 
 impl SnapshotFiles {
     pub(crate) fn new(
-        state_machine: &Arc<dyn StateMachine>,
+        state_machine: &Arc<StateMachine>,
         condition: &Arc<ApplyCondition>,
         path: PathBuf,
     ) -> Self {
@@ -134,7 +134,7 @@ impl SnapshotFiles {
 }
 
 fn copy(
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     path: &Path,
     mark: fn(&File) -> io::Result<()>,
 ) -> Result<SnapshotFile, StorageError> {

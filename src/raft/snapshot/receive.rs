@@ -3,9 +3,9 @@
 //! 1. The leader copies its state machine into an unnamed file, and computes the file's digest.
 //! 2. The leader offers this snapshot. The other node answers with the offset of the first byte it
 //!    needs. The transfer ends at this step if the node has a higher vote than the leader, or has
-//!    already committed the snapshot's last entry.
-//! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
-//!    every few megabytes, so that the last sync is short.
+//!    already committed the snapshot's last entry. A node without room for the snapshot refuses it, and
+//!    the leader repeats the offer.
+//! 3. The leader sends the bytes, and the node writes them as they arrive.
 //! 4. When all bytes have arrived, the digest is checked and the file synced. Unless its page checksums
 //!    vouch for it, all its rows are checked, because a failure of the installation would end the node.
 //!    The last entry and the membership in the file are compared with the offer. Then it is installed.
@@ -20,22 +20,21 @@
 //!   snapshot starts from the first byte.
 //! - A snapshot that was not received completely and correctly is never installed.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use openraft::Snapshot;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::fs::durable;
+use crate::raft::disk::health::RefusedSnapshot;
+use crate::raft::disk::apply_blocked::ApplyCondition;
+use super::incoming::{IncomingFile, internal_error, next_message};
 use crate::model::entry::Vote;
 use crate::os::blocking_pool::blocking;
 use crate::protocol::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
@@ -48,17 +47,14 @@ use crate::store::{self, Applied, StateMachine, StorageError};
 use crate::telemetry::storage_failure::{self, Operation};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
-/// How long a transfer may make no progress before it is given up. openraft then begins a new one.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
 
-/// Writeback is started each time this many bytes have been written.
-const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Receives snapshots.
 pub(crate) struct Receiver {
     raft: Raft,
     local: Arc<LocalNode>,
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
+    condition: Arc<ApplyCondition>,
     path: PathBuf,
     partial: Arc<Mutex<Option<Partial>>>,
 }
@@ -67,13 +63,10 @@ pub(crate) struct Receiver {
 struct Partial {
     /// The digest of the whole snapshot, from the offer.
     digest: u128,
-    /// The size of the whole snapshot, from the offer.
-    bytes: u64,
-    received: u64,
     /// The hash of the bytes received so far.
     hash: Xxh3,
     pages: ArrivingPages,
-    file: Arc<File>,
+    file: IncomingFile,
 }
 
 type PartialGuard = OwnedMutexGuard<Option<Partial>>;
@@ -83,13 +76,15 @@ impl Receiver {
     pub(crate) fn new(
         raft: Raft,
         local: Arc<LocalNode>,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Arc<StateMachine>,
+ condition: Arc<ApplyCondition>,
         path: PathBuf,
     ) -> Self {
         Self {
             raft,
             local,
             state_machine,
+condition,
             path,
             partial: Arc::default(),
         }
@@ -102,30 +97,41 @@ impl Receiver {
         mut guard: PartialGuard,
         head: &SnapshotHead,
     ) -> Result<(PartialGuard, u64), Status> {
-        let (digest, bytes) = (head.digest, head.bytes);
+        let digest = head.digest;
+        let length = head.bytes;
         if let Some(partial) = guard.as_ref()
-            && (partial.digest, partial.bytes) == (digest, bytes)
+            && partial.digest == digest
+            && partial.file.length == length
         {
-            let received = partial.received;
+            let received = partial.file.received;
             return Ok((guard, received));
         }
         let path = self.path.clone();
         // On a blocking thread: removing the partial file of another snapshot can take long.
         let created = blocking(move || {
             *guard = None;
-            store::discard_snapshot(&path)?;
             *guard = Some(Partial {
                 digest,
-                bytes,
-                received: 0,
                 hash: Xxh3::new(),
                 pages: ArrivingPages::default(),
-                file: Arc::new(durable::create_new(&path)?),
+                file: IncomingFile::create(&path, length)?,
             });
-            Ok::<_, durable::DurableError>(guard)
+            Ok(guard)
         });
-        let guard = created.await.map_err(internal_error)?;
-        Ok((guard.map_err(internal_error)?, 0))
+        match created.await.map_err(internal_error)? {
+            Ok(guard) => {
+                self.condition.health.update(|it| it.refused_snapshot = None);
+                Ok((guard, 0))
+            }
+            Err(error @ StorageError::NoRoom { .. }) => {
+                let reason = format!("the leader's snapshot does not fit: {error}");
+                let refused = RefusedSnapshot { reason: reason.clone(), at: Instant::now() };
+                self.condition.health.update(|it| it.refused_snapshot = Some(refused));
+                // After this code, the leader offers the same copy again, and makes no new one.
+                Err(Status::aborted(reason))
+            }
+            Err(error) => Err(internal_error(error)),
+        }
     }
 
     async fn discard_partial(&self, mut guard: PartialGuard) {
@@ -140,9 +146,6 @@ impl Receiver {
     }
 }
 
-pub(crate) fn internal_error(error: impl std::error::Error + 'static) -> Status {
-    Status::internal(Chain(&error).to_string())
-}
 
 /// The receiving end: handles the snapshot stream from node `from`, and returns the responses.
 pub(crate) fn receive(
@@ -198,7 +201,7 @@ async fn receive_and_install(
     let Some(partial) = guard.as_mut() else {
         return Err(Status::internal("the file is gone"));
     };
-    while partial.received < partial.bytes {
+    while !partial.file.is_complete() {
         let chunk = next_message(&mut messages).await?;
         if let Err(status) = partial.write(chunk).await {
             receiver.discard_partial(guard).await;
@@ -211,12 +214,6 @@ async fn receive_and_install(
     send_response(responses, SnapshotAnswer::Done(installed?)).await
 }
 
-pub(crate) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
-    let message = timeout(STALL_TIME, messages.message()).await;
-    let message =
-        message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
-    message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
-}
 
 async fn send_response(responses: &ResponseSender, response: SnapshotAnswer) -> Result<(), Status> {
     let response = encode(&response).map_err(internal_error)?;
@@ -268,29 +265,9 @@ fn check_offer(
 
 impl Partial {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Status> {
-        let length = chunk.len() as u64;
-        if length == 0 {
-            return Err(Status::invalid_argument("a chunk of the snapshot is empty"));
-        }
-        if length > self.bytes - self.received {
-            return Err(Status::invalid_argument(
-                "the snapshot is longer than its announced size",
-            ));
-        }
         self.hash.update(&chunk);
         self.pages.add(&chunk);
-        let (file, at) = (Arc::clone(&self.file), self.received);
-        let written = blocking(move || {
-            file.write_all_at(&chunk, at)?;
-            if at / WRITEBACK_BYTES != (at + length) / WRITEBACK_BYTES {
-                durable::start_writeback(&file, 0, 0);
-            }
-            Ok::<_, std::io::Error>(())
-        });
-        let written = written.await.map_err(internal_error)?;
-        written.map_err(internal_error)?;
-        self.received += length;
-        Ok(())
+        self.file.write(chunk).await
     }
 }
 
@@ -307,7 +284,8 @@ async fn install(
             "the snapshot's bytes do not give its digest",
         ));
     }
-    let (path, file) = (receiver.path.clone(), Arc::clone(&partial.file));
+    partial.file.sync().await?;
+let path = receiver.path.clone();
     let offered = Applied {
         last_applied: head.last_applied,
         membership: head.membership,
@@ -322,7 +300,6 @@ async fn install(
     let checked = {
         let path = path.clone();
         blocking(move || {
-            durable::fsync(&file, &path).map_err(internal_error)?;
             check(&path).map_err(|error| match error.corruption() {
                 Some(reason) => Status::data_loss(format!(
                     "it is corrupt ({reason}); run `aspenctl scrub` on node {from}"
@@ -343,7 +320,7 @@ async fn install(
     };
     tracing::info!(
         target: "aspen::raft::network::snapshot",
-        "Installing a snapshot of {} bytes", partial.bytes
+        "Installing a snapshot of {} bytes", partial.file.length
     );
     let began = Instant::now();
     let installed = receiver
@@ -363,10 +340,10 @@ async fn install(
         target: "aspen::raft::network::snapshot",
         MESSAGE_ID = events::SNAPSHOT_INSTALLED,
         ASPEN_MEMBER = from,
-        ASPEN_BYTES = partial.bytes,
+        ASPEN_BYTES = partial.file.length,
         ASPEN_DURATION_MS = milliseconds,
         "The snapshot of {} bytes from node {from} is installed after {milliseconds} ms",
-        partial.bytes
+        partial.file.length
     );
     Ok(vote)
 }

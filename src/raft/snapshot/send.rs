@@ -16,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::outgoing::SnapshotFile;
-use super::receive::STALL_TIME;
+use crate::raft::snapshot::incoming::STALL_TIME;
 use crate::model::entry::Vote;
 use crate::os::blocking_pool::{DropInBackground, blocking};
 use crate::protocol::peer::{SnapshotAnswer, SnapshotHead, decode};
@@ -132,8 +132,8 @@ pub(crate) async fn send(
                 }
                 return Ok(vote);
             }
-            // The node waits for the switch of its live migration. To give up would only make the
-            // leader copy its data again and again.
+            // The node waits for the switch of its live migration, or for disk space. To give up would
+            // only make the leader copy its data again and again.
             Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Aborted => {
                 progress = TransferProgress::new()
             }

@@ -1,5 +1,7 @@
-//! The planner's checks, made once more on the open log and state machine: a program that embeds a
-//! node makes no plan. The reasons and their messages are in `migration::planner`.
+//! Applies the rules of `migration::detect` to the open log and state machine.
+//!
+//! The plan of a start has applied the same rules, but to the files as they were before a migration or a
+//! repair changed them. So this is the only check of what the node really runs on.
 
 use std::path::Path;
 
@@ -25,13 +27,13 @@ fn configured(options: &Options) -> ConfiguredNode {
     }
 }
 
-/// The files of a node with this `log`, whose state machine is stored by the named backend.
-pub(super) fn files(log: &Path, backend_name: &str) -> NodeFiles {
+/// The files of a node with this `log`, whose state machine is stored by `backend`.
+pub(super) fn files(log: &Path, backend: Backend) -> NodeFiles {
     let dir = DataDir::new(durable::parent(log));
-    let (backend, state) = match backend_name {
-        "sqlite" => (Backend::Sqlite, dir.sqlite()),
-        "redb" => (Backend::Redb, dir.redb()),
-        _ => (Backend::Memory, dir.memory_snapshot()),
+    let state = match backend {
+        Backend::Sqlite => dir.sqlite(),
+        Backend::Redb => dir.redb(),
+        Backend::Memory => dir.memory_snapshot(),
     };
     NodeFiles {
         backend,

@@ -66,7 +66,7 @@ pub(crate) struct OpenedLog {
 /// Opens the log and checks it against configuration and state machine.
 pub(crate) fn open_log(
     path: &Path,
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     options: &Options,
 ) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied());
@@ -152,7 +152,7 @@ pub(crate) fn open_log(
 /// Whether `key` has another value than `expected` in an intact state machine. If it has, all rows are
 /// read: a corrupt node must start, to be repaired. The first cause goes into `corruption`.
 fn differs(
-    machine: &dyn StateMachine,
+    machine: &StateMachine,
     key: &str,
     expected: Option<&str>,
     corruption: &OnceCell<String>,
@@ -210,7 +210,7 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
 }
 
 /// Whether the state machine holds a key. One that cannot be read counts, too.
-fn has_keys(machine: &dyn StateMachine) -> bool {
+fn has_keys(machine: &StateMachine) -> bool {
     let first_pair = Range {
         limit: 1,
         ..Range::default()

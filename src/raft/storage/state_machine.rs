@@ -67,7 +67,7 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 pub(crate) enum SnapshotData {
     /// The content of a state machine at the time the snapshot is sent. It is at least as new as
     /// the snapshot's metadata says.
-    Live(Arc<dyn StateMachine>),
+    Live(Arc<StateMachine>),
     /// A complete copy, received from a peer and verified.
     Received(PathBuf),
 }
@@ -80,7 +80,7 @@ pub(crate) type Offered = Arc<Mutex<Option<LogId>>>;
 
 /// The state machine as openraft sees it.
 pub(crate) struct RaftAdapter {
-    pub(crate) state_machine: Arc<dyn StateMachine>,
+    pub(crate) state_machine: Arc<StateMachine>,
     pub(crate) condition: Arc<ApplyCondition>,
     pub(crate) log: Log,
     /// How far `log` is durable.
@@ -103,7 +103,7 @@ impl RaftAdapter {
     /// Runs `work` where blocking is allowed.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&dyn StateMachine, &ApplyCondition) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&StateMachine, &ApplyCondition) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         blocking(move || work(machine.as_ref(), &condition))
@@ -322,7 +322,7 @@ pub(crate) fn meta(applied: &Applied) -> io::Result<RaftSnapshotMeta> {
 }
 
 /// A snapshot whose data is copied from `machine` only when it is needed.
-fn live_snapshot(meta: RaftSnapshotMeta, machine: &Arc<dyn StateMachine>) -> RaftSnapshot {
+fn live_snapshot(meta: RaftSnapshotMeta, machine: &Arc<StateMachine>) -> RaftSnapshot {
     let snapshot = SnapshotData::Live(Arc::clone(machine));
     Snapshot { meta, snapshot }
 }
@@ -427,7 +427,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
 /// Makes the applied entries durable. It works in the blocking pool, so applying continues.
 #[derive(Clone)]
 pub(crate) struct Builder {
-    state_machine: Arc<dyn StateMachine>,
+    state_machine: Arc<StateMachine>,
     condition: Arc<ApplyCondition>,
     floor: PurgeFloor,
 }

@@ -56,11 +56,11 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
     }
 }
 
-pub(super) fn fresh(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
+pub(super) fn fresh(dir: &DataDir, backend: Backend) -> Arc<StateMachine> {
     in_a_test(|| opened(dir, backend))
 }
 
-fn opened(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
+fn opened(dir: &DataDir, backend: Backend) -> Arc<StateMachine> {
     let locked = LockedDir::take(dir.clone(), "suite").unwrap();
     let options = MigrationOptions {
         backend,

@@ -17,6 +17,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::advice;
+use crate::redb::check::CommitChoice;
 use super::reporter::Reporter;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -32,7 +33,7 @@ use crate::service::error::NodeError;
 use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
 use crate::service::{Lifecycle, OpenStorage, migration_options};
-use crate::store::{CatchUp, LiveEngine, StateMachine};
+use crate::store::{CatchUp, StateMachine};
 use crate::telemetry::events;
 
 /// A migration that is done within this time logs no progress.
@@ -47,7 +48,7 @@ impl Lifecycle {
         node: &Node,
         storage: &OpenStorage,
     ) -> Result<(), NodeError> {
-        let is_live = storage.live_backend.is_some();
+        let is_live = storage.state_machine.is_migrating();
         if is_live || !storage.state_machine.relies_on_log() {
             let dir = locked.dir().clone();
             let marked = blocking(move || live::mark_unfinished(&dir, is_live)).await;
@@ -55,7 +56,7 @@ impl Lifecycle {
                 .map_err(|_| NodeError::Bug)?
                 .map_err(MigrationError::from)?;
         }
-        let Some(backend) = storage.live_backend.clone() else {
+        let Some(source_commit) = storage.state_machine.source_commit() else {
             return Ok(());
         };
         let worker = LiveWorker {
@@ -64,7 +65,8 @@ impl Lifecycle {
             configuration: Arc::clone(&self.configuration),
             locked: Arc::clone(locked),
             node: node.clone(),
-            backend,
+state_machine: Arc::clone(&storage.state_machine),
+source_commit,
             app_state: self.app_state.clone(),
             stop: Arc::clone(&self.stop),
         };
@@ -96,7 +98,9 @@ struct LiveWorker {
     configuration: Arc<Configuration>,
     locked: Arc<LockedDir>,
     node: Node,
-    backend: Arc<LiveEngine>,
+    state_machine: Arc<StateMachine>,
+/// The commit of the source that is served, and so must be copied.
+source_commit: CommitChoice,
     app_state: AppState,
     stop: Arc<AtomicBool>,
     /// Dropped last, since that tells a stop that the other handles are released.
@@ -131,7 +135,7 @@ impl LiveWorker {
             stop: Arc::clone(&self.stop),
         };
         let mut options = migration_options(&self.configuration.loaded);
-        let commit = self.backend.source_commit;
+        let commit = self.source_commit;
         let copy = match published {
             Some(copy) => copy,
             None if is_retry => {
@@ -159,13 +163,13 @@ impl LiveWorker {
                 durable::test_pause_point("catch up", &self.locked.dir().sqlite());
             },
         };
-        self.backend.switch_to(copy, how)?;
+        self.state_machine.switch_to(copy, how)?;
         live::mark_unfinished(self.locked.dir(), false).map_err(MigrationError::from)?;
         if let Some(record) = &copy.record {
             self.app_state.set_migration(record.clone());
         }
         self.reporter.completed(copy);
-        events::storage_initialized(self.backend.backend());
+        events::storage_initialized(self.state_machine.backend());
         Ok(())
     }
 
@@ -173,7 +177,7 @@ impl LiveWorker {
     fn report_progress(&self) {
         let elapsed = self.reporter.began.elapsed();
         let share = self.configuration.throttle.percent();
-        let client_work = self.backend.work_served();
+        let client_work = self.state_machine.work_served();
         let mut progress = self.reporter.progress.lock();
         progress.estimate(elapsed, share, client_work);
         let now = progress.for_serving_node();

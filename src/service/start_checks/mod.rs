@@ -28,18 +28,13 @@ use crate::fs::names::DataDir;
 use crate::migration::detect;
 use crate::migration::detect::messages;
 use crate::migration::detect::plan::StartPlan;
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
-use crate::migration::detect::start_problem::StartProblem;
+use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::migration::dry_run::DryRun;
 use crate::migration::progress::{Control, NoObserver};
-use crate::model::entry::Entry;
 use crate::os::exit::Exit;
 use crate::os::own_unit;
 use crate::protocol::advice;
 use crate::raft::{self, StartError};
-use crate::raft_log;
-use crate::telemetry::Chain;
 
 /// Returns the plan, and its errors. Temporary failures come first, then errors in the data, then the
 /// others, and I/O errors last.
@@ -61,10 +56,7 @@ pub(super) fn run(
         backend: settings.cluster.storage_backend,
         mode: settings.migration.mode,
         caller,
-        node: Some(NodeRequest {
-            config: loaded,
-            read_wal,
-        }),
+        node: Some(loaded),
     });
     let is_refused = !errors.is_empty() || !plan.errors.is_empty();
     // In the live mode, clients would wait for what the node is going to find while it serves.
@@ -124,10 +116,3 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
     }
 }
 
-fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartProblem> {
-    let entries = raft_log::entries_in_wal(stored.path(), &stored.records, stored.last);
-    entries.map_err(|error| StartProblem::LogFailed {
-        exit: error.exit(),
-        text: Chain(&error).to_string(),
-    })
-}

@@ -45,7 +45,7 @@ const LONG_WAL_BYTES: u64 = 32 << 20;
 /// Few, because the copy's own readers are open at the same time, and descriptors are budgeted.
 const READERS: u32 = 4;
 
-pub(super) struct Layers {
+pub(in crate::store) struct Layers {
     source: CheckedPairs,
     path: PathBuf,
     readers: Pool,
@@ -71,7 +71,7 @@ impl LayerError {
 
 impl Layers {
     /// Makes the scratch file at `path`.
-    pub(super) fn create(source: LiveSource, path: PathBuf) -> Result<Self, StorageError> {
+    pub(in crate::store) fn create(source: LiveSource, path: PathBuf) -> Result<Self, StorageError> {
         drop(durable::create_new(&path)?);
         let writer = set_up(&source, &path).map_err(|error| error.into_storage("make", &path))?;
         Ok(Self {
@@ -82,15 +82,15 @@ impl Layers {
         })
     }
 
-    pub(super) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+    pub(in crate::store) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
         self.readers.read(|changes| recall(changes, key, after))
     }
 
-    pub(super) fn expiries(&self) -> Result<Expiries, StorageError> {
+    pub(in crate::store) fn expiries(&self) -> Result<Expiries, StorageError> {
         self.readers.read(expiry::read_all)
     }
 
-    pub(super) fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
+    pub(in crate::store) fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let work = |changes: &Connection| -> Result<_, LayerError> {
             let expiries = ExpiryTable::of(changes)?;
             query.run(
@@ -106,7 +106,7 @@ impl Layers {
     }
 
     /// Applies all entries, or none.
-    pub(super) fn apply(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+    pub(in crate::store) fn apply(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let applied = (|| {
             let mut writer = self.writer.lock();
             let changes = writer.transaction()?;
@@ -125,14 +125,14 @@ impl Layers {
     }
 
     /// Another attempt would otherwise migrate other data than is served.
-    pub(super) fn require_own_source(&self) -> Result<(), StorageError> {
+    pub(in crate::store) fn require_own_source(&self) -> Result<(), StorageError> {
         match self.source.is_overwritten() {
             true => Err(StorageError::Overwritten(self.source.path.clone())),
             false => Ok(()),
         }
     }
 
-    pub(super) fn shorten_wal(&self) {
+    pub(in crate::store) fn shorten_wal(&self) {
         let [wal, ..] = names::sqlite_companions(&self.path);
         if durable::metadata(&wal).is_ok_and(|wal| wal.len() > LONG_WAL_BYTES) {
             // After a failure, the next batch tries again.
@@ -141,7 +141,7 @@ impl Layers {
     }
 
     /// Releases the source, and removes the scratch file. The next start removes what is left.
-    pub(super) fn discard(self) {
+    pub(in crate::store) fn discard(self) {
         drop((self.readers, self.writer));
         let _ = discard_snapshot(&self.path);
     }

@@ -28,6 +28,9 @@ use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 
 use self::replace::PageCount;
+use super::StateDigests;
+use super::backend::FullScan;
+use crate::config::values::Backend;
 use self::scan::metadata_records;
 use self::write::{apply_rows, correct_checksum, corrupt};
 use super::apply::MetadataChange;
@@ -298,7 +301,9 @@ fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageErro
 }
 
 impl backend::StorageBackend for RedbBackend {
-    const NAME: &'static str = "redb";
+    fn kind(&self) -> Backend {
+Backend::Redb
+}
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.with("read", |database| {
@@ -389,10 +394,7 @@ impl backend::StorageBackend for RedbBackend {
         Ok(Applied::from(metadata))
     }
 
-    fn with_view<T>(
-        &self,
-        work: impl FnOnce(&dyn backend::ReadSnapshot) -> Result<T, StorageError>,
-    ) -> Result<T, StorageError> {
+    fn with_view(&self, work: FullScan<'_>) -> Result<StateDigests, StorageError> {
         let _blocks_install = self.snapshots.read();
         work(&self.view()?)
     }

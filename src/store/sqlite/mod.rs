@@ -42,6 +42,9 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use self::applied_file::{AppliedFile, Record};
+use super::StateDigests;
+use super::backend::FullScan;
+use crate::config::values::Backend;
 use self::checkpoint::Checkpointer;
 use self::failed_pages::RowCheck;
 use self::pool::Pool;
@@ -299,7 +302,9 @@ impl SharedDatabase {
 }
 
 impl backend::StorageBackend for SqliteBackend {
-    const NAME: &'static str = "sqlite";
+    fn kind(&self) -> Backend {
+Backend::Sqlite
+}
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database
@@ -340,10 +345,7 @@ impl backend::StorageBackend for SqliteBackend {
         self.database.write_snapshot(to)
     }
 
-    fn with_view<T>(
-        &self,
-        work: impl FnOnce(&dyn backend::ReadSnapshot) -> Result<T, StorageError>,
-    ) -> Result<T, StorageError> {
+    fn with_view(&self, work: FullScan<'_>) -> Result<StateDigests, StorageError> {
         self.database.with_view(|view| work(view))
     }
 

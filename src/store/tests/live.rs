@@ -6,14 +6,14 @@ use crate::fs::names::DataDir;
 use crate::migration::MigrationOptions;
 use crate::migration::live::{self, Begun};
 use crate::migration::progress::{Control, NoObserver};
-use crate::store::{CatchUp, LiveEngine};
+use crate::store::{CatchUp, StateMachine};
 
 /// Closes a fixture on redb, and serves its file. The function copies the file, and switches to the
 /// copy with the entries of a log.
 pub(super) fn serve_live(
     fixture: &Fixture,
 ) -> (
-    Arc<LiveEngine>,
+    Arc<StateMachine>,
     impl Fn(&[Entry]) -> Result<(), StorageError> + use<>,
 ) {
     fixture.store.close().unwrap();
@@ -22,7 +22,7 @@ pub(super) fn serve_live(
     let Begun::Live(source) = live::begin(&locked, &options, 0, &control).unwrap() else {
         unreachable!("the fixture is on redb");
     };
-    let backend = Arc::new(LiveEngine::open(*source, locked.dir(), 2).unwrap());
+    let backend = Arc::new(StateMachine::open_live(*source, locked.dir(), 2).unwrap());
     (Arc::clone(&backend), move |log: &[Entry]| {
         let how = CatchUp {
             log: &|range, bytes| {
@@ -33,7 +33,7 @@ pub(super) fn serve_live(
             stop: &control.stop,
             progress: &|_| {},
         };
-        let copy = live::convert_at(&locked, &options, backend.source_commit, &control);
+        let copy = live::convert_at(&locked, &options, backend.source_commit().unwrap(), &control);
         backend.switch_to(&copy.unwrap(), how)
     })
 }

@@ -46,7 +46,7 @@ pub(super) const ON_DISK: [Backend; 2] = [Backend::Sqlite, Backend::Redb];
 pub(super) struct Fixture {
     pub(super) backend: Backend,
     pub(super) dir: TempDir,
-    pub(super) store: Arc<dyn StateMachine>,
+    pub(super) store: Arc<StateMachine>,
 }
 
 impl Fixture {
@@ -107,19 +107,19 @@ pub(super) fn make(backend: Backend, path: &Path) {
     }
 }
 
-pub(super) fn open(backend: Backend, dir: &Path) -> Arc<dyn StateMachine> {
+pub(super) fn open(backend: Backend, dir: &Path) -> Arc<StateMachine> {
     try_open(backend, dir).unwrap()
 }
 
 pub(super) fn try_open(
     backend: Backend,
     dir: &Path,
-) -> Result<Arc<dyn StateMachine>, StorageError> {
+) -> Result<Arc<StateMachine>, StorageError> {
     let path = file(backend, dir);
     Ok(match backend {
-        Backend::Sqlite => Arc::new(SqliteBackend::open(&path, 3)?),
-        Backend::Redb => Arc::new(RedbBackend::open(&path)?),
-        Backend::Memory => Arc::new(Memory::open(&path)?),
+        Backend::Sqlite => Arc::new(StateMachine::new(Arc::new(SqliteBackend::open(&path, 3)?))),
+        Backend::Redb => Arc::new(StateMachine::new(Arc::new(RedbBackend::open(&path)?))),
+        Backend::Memory => Arc::new(StateMachine::new(Arc::new(Memory::open(&path)?))),
     })
 }
 
@@ -145,13 +145,13 @@ pub(super) fn once(index: u64, key: &str, change: Plain) -> Entry {
     entry(index, Request::Idempotent(Box::new(once)))
 }
 
-pub(super) fn digest(store: &dyn StateMachine) -> StateDigests {
+pub(super) fn digest(store: &StateMachine) -> StateDigests {
     store.digest(&AtomicBool::new(false), &mut || {}).unwrap()
 }
 
 /// Scrubs, and runs `meanwhile` once the view is taken.
 pub(super) fn scrub(
-    store: &dyn StateMachine,
+    store: &StateMachine,
     accept: bool,
     meanwhile: &mut dyn FnMut(),
 ) -> Result<StateDigests, StorageError> {
@@ -164,7 +164,7 @@ pub(super) fn scrub(
 }
 
 /// All pairs, page by page.
-pub(super) fn contents(store: &dyn StateMachine) -> BTreeMap<String, String> {
+pub(super) fn contents(store: &StateMachine) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let mut range = Range {
         limit: 100,

@@ -200,7 +200,7 @@ impl Model {
     }
 
     /// Applies a batch to the model and to `store`, which must answer alike.
-    fn apply_to(&mut self, store: &dyn StateMachine, batch: &[Request]) {
+    fn apply_to(&mut self, store: &StateMachine, batch: &[Request]) {
         let entries = (self.log.len() as u64..).zip(batch);
         let (entries, wanted): (Vec<_>, Vec<_>) = entries
             .map(|(index, request)| (entry(index, request.clone()), self.apply(index, request)))
@@ -209,7 +209,7 @@ impl Model {
         self.log.extend(entries);
     }
 
-    fn assert_held_by(&self, store: &dyn StateMachine, range: &Range) {
+    fn assert_held_by(&self, store: &StateMachine, range: &Range) {
         assert_eq!(
             store.applied().last_applied,
             self.log.last().map(|last| last.log_id)
@@ -246,7 +246,7 @@ proptest! {
         limit in 1_usize..5,
     ) {
         let range = Range { prefix, after, limit, max_bytes: usize::MAX };
-        let run = |model: &mut Model, store: &dyn StateMachine, batches: &[Vec<Request>]| {
+        let run = |model: &mut Model, store: &StateMachine, batches: &[Vec<Request>]| {
             for batch in batches {
                 model.apply_to(store, batch);
                 model.assert_held_by(store, &range);

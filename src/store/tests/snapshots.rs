@@ -22,7 +22,7 @@ fn membership(index: u64) -> Entry {
 }
 
 /// Writes rows of several sizes, from entry `from` on.
-fn fill(store: &dyn StateMachine, from: u64, rows: u64) {
+fn fill(store: &StateMachine, from: u64, rows: u64) {
     let entries: Vec<_> = (from..from + rows)
         .map(|n| {
             let value = "v".repeat(usize::try_from(n % 7 * 300).unwrap());

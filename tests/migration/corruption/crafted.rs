@@ -4,7 +4,7 @@
 use aspen::fs::{lock::LockedDir, names::DataDir};
 use aspen::migration::progress::{Control, NoObserver};
 use aspen::migration::{MigrationOptions, live};
-use aspen::store::{LiveEngine, Range, StateMachine as _};
+use aspen::store::{Range, StateMachine};
 
 use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};
@@ -35,7 +35,7 @@ fn served_live(bytes: &[u8]) -> Option<u64> {
         max_bytes: usize::MAX,
         ..Range::default()
     };
-    let backend = LiveEngine::open(*source, locked.dir(), 1).ok()?;
+    let backend = StateMachine::open_live(*source, locked.dir(), 1).ok()?;
     Some(backend.scan(&all).ok()?.pairs.len() as u64)
 }
 

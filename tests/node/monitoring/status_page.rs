@@ -383,7 +383,7 @@ fn a_full_disk_is_shown_with_advice_until_there_is_space_again() {
     browser.wait_for_text(&["healthy", "ready"]);
     // Less than the node keeps free of such a disk.
     disk.leave_free(6 << 20);
-    browser.wait_for_text(&["degraded", "Writes are refused", "df -h"]);
+    browser.wait_for_text(&["degraded", "The disk is full: ", "df -h"]);
     assert_eq!(browser.text().matches("df -h").count(), 1);
     assert!(node.wait_for_notification("STATUS=Degraded: the disk is nearly full"));
     take_screenshots(&mut browser, "full");

@@ -322,7 +322,7 @@ function ownProblems(status, found) {
   return [
     ["This node cannot go on: ", status.failed, "bad"],
     ["This node's data is corrupt", damage && (found.data?.message || DAMAGED + " (" + damage.cause + ")"), "bad"],
-    ["Writes are refused: ", status.disk_full, "bad"],
+    ["The disk is full: ", status.disk_full, "bad"],
     ["Writes on this node wait: ", status.disk_stalled, "bad"],
     ["Nothing is applied: ", status.storage_locked, "bad"],
     ["The members hold different data: ", status.members_differ, "bad"],

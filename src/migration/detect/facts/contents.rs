@@ -5,13 +5,14 @@ use std::cell::OnceCell;
 use std::path::Path;
 
 use super::corrupt_records;
+use crate::telemetry::Chain;
 use super::data_files::DataFiles;
 use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::{InvalidLogState, StoredLog};
 use crate::migration::detect::raft_log::{last_writes, stale_ttls};
-use crate::migration::detect::request::{PlanCaller, ReadWal, StartRequest};
+use crate::migration::detect::request::{PlanCaller, StartRequest};
 use crate::migration::detect::start_problem::StartProblem;
 use crate::migration::error::step::RaftLogError;
 use crate::model::entry::Entry;
@@ -64,7 +65,7 @@ impl FileContents {
         if let Some(log) = reader.log.as_mut().filter(|_| node.is_some()) {
             log.verify_if_short()?;
         }
-        let mut contents = reader.read(node.map(|node| node.read_wal))?;
+        let mut contents = reader.read(node.is_some())?;
         if node.is_some() {
             reader.compare_last_writes(&mut contents, files)?;
             if files.can_be_repaired() {
@@ -120,8 +121,8 @@ impl ContentsReader {
         })
     }
 
-    /// Without `read_wal`, the log seems to end where its write-ahead log begins.
-    pub(crate) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, StartProblem> {
+    /// Without `with_wal`, the log seems to end where its write-ahead log begins.
+    pub(crate) fn read(&self, with_wal: bool) -> Result<FileContents, StartProblem> {
         let mut contents = FileContents::default();
         let mut is_state_empty = true;
         if let Some(state) = &self.state {
@@ -136,7 +137,7 @@ impl ContentsReader {
         let Some(log) = &self.log else {
             return Ok(contents);
         };
-        if let Some(read_wal) = read_wal {
+        if with_wal {
             let entries = read_wal(log)?;
             self.in_wal.get_or_init(|| entries);
         }
@@ -290,5 +291,14 @@ fn installing_in(log: &StoredLog) -> Result<Option<LogId>, RaftLogError> {
     position.transpose().map_err(|source| RaftLogError::Record {
         path: log.path().to_owned(),
         source,
+    })
+}
+
+/// The entries that only the write-ahead log of the Raft log has.
+fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartProblem> {
+    let entries = crate::raft_log::entries_in_wal(stored.path(), &stored.records, stored.last);
+    entries.map_err(|error| StartProblem::LogFailed {
+        exit: error.exit(),
+        text: Chain(&error).to_string(),
     })
 }

@@ -88,7 +88,7 @@ impl StartFacts {
     pub(super) fn read(request: &StartRequest<'_>) -> Self {
         let dir = request.dir;
         let mut directory = match &request.node {
-            Some(node) => DirectoryFacts::read(dir, request.backend, node.config),
+            Some(node) => DirectoryFacts::read(dir, request.backend, node),
             None => DirectoryFacts::default(),
         };
         let is_hot = |path: PathBuf| {
@@ -107,11 +107,11 @@ impl StartFacts {
             files,
         });
         if let (Some(node), Ok(data)) = (&request.node, &data)
-            && !node.config.settings.cluster.join
+            && !node.settings.cluster.join
             && (directory.without_state.is_some()
                 || data.contents.as_ref().is_ok_and(FileContents::is_new))
         {
-            directory.host = HostEvidence::read(node.config);
+            directory.host = HostEvidence::read(node);
         }
         Self {
             directory,

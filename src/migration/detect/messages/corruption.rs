@@ -28,7 +28,7 @@ use crate::protocol::advice::{
 use crate::redb::check::CommitChoice;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read::SqliteError;
-use crate::sqlite::{OpenError, SCHEMA_CORRUPT};
+use crate::sqlite::OpenError;
 use crate::telemetry::Chain;
 
 /// The message of `error`, with the next step if it has found a corrupt file.
@@ -203,7 +203,7 @@ pub(crate) fn corrupt_database(error: &OpenError) -> Option<&Path> {
         OpenError::Sqlite { path, .. }
         | OpenError::NoTable { path, .. }
         | OpenError::Empty(path) => Some(path),
-        OpenError::Foreign { path, cure, .. } if cure == SCHEMA_CORRUPT => Some(path),
+        OpenError::Foreign { path, remedy: None, .. } => Some(path),
         _ => None,
     }
 }

@@ -77,10 +77,10 @@ fn plan_all(
         plan.warnings.push(StartWarning::CompanionsLeft(orphans));
     }
     if let (Some(node), Some(contents)) = (&request.node, &contents) {
-        let configured = ConfiguredNode::of(node.config);
+        let configured = ConfiguredNode::of(node);
         let without_state = directory.without_state.take();
         let checks = NodeChecks {
-            config: node.config,
+            config: node,
             node: &configured,
             request,
             directory: &directory,

@@ -21,7 +21,7 @@ use crate::raft::context::Context;
 use crate::raft::network::{CONNECT_TIME, grpc};
 use crate::raft::requests::Consistency;
 use crate::raft::router::LeaderClient;
-use crate::raft::snapshot::receive::{internal_error, next_message};
+use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
