@@ -16,7 +16,6 @@ use toml_edit::{Document, Item, TableLike};
 
 use super::keys::keys_and_defaults::SettingKind;
 use super::keys::value_types::Raw;
-use super::sources::near_toml::repaired;
 use super::values::Secret;
 use crate::input::{address, encoding, words};
 
@@ -102,7 +101,7 @@ impl ClusterFile {
 
     /// The error says what is wrong, and what was expected.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = repaired(&with_newer_keys(&encoding::decode(bytes).0));
+        let text = with_newer_keys(&encoding::decode(bytes).map_err(|error| error.to_string())?);
         let document = Document::parse(text.as_str()).map_err(|error| {
             let start = error.span().map_or(text.len(), |span| span.start);
             let line = text.get(..start).unwrap_or(&text).matches('\n').count() + 1;

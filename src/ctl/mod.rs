@@ -148,7 +148,7 @@ enum CtlCommand {
     /// Import keys from an export of Aspen, etcd or Consul
     ///
     /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
-    /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8 or UTF-16.
+    /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8, or in UTF-16 with a byte order mark.
     /// TTLs are kept, and start from the beginning. Keys with a lease of etcd or a lock of Consul are
     /// skipped and named. Exits 65 if any key is skipped.
     Import(import::ImportOptions),

@@ -1,141 +1,58 @@
-//! The encodings in which editors and Windows save text.
+//! Turns the bytes of a file into text. A file is UTF-8, unless a byte order mark says that it is
+//! UTF-16, as PowerShell and Notepad write it.
 
-use std::collections::VecDeque;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{BufRead, BufReader, Read};
+
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use super::words;
 
-const BYTE_ORDER_MARK: &str = "\u{feff}";
-
-/// How the characters of a file are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    Utf8,
-    /// What PowerShell 5 writes for `>`, and Notepad for "Unicode".
-    Utf16Le,
-    Utf16Be,
-    /// One byte for each character. The file does not say which code page it has, so only its ASCII
-    /// characters are certain. The others are decoded as ISO 8859-1, which keeps their bytes.
-    CodePage,
+/// A file has bytes that are no text in its encoding.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line} has a byte that is not UTF-8; save the file as UTF-8")]
+pub(crate) struct NotText {
+    pub(crate) line: usize,
 }
 
-impl Encoding {
-    /// By the byte order mark, or by the zero byte of a first character that is ASCII.
-    fn of(start: &[u8]) -> Self {
-        match start {
-            [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Self::Utf16Le,
-            [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Self::Utf16Be,
-            _ => Self::Utf8,
-        }
+/// The text of a small file. It keeps the byte order mark, so that a rewritten file keeps it too.
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, NotText> {
+    let encoding = Encoding::for_bom(bytes).map_or(UTF_8, |(encoding, _)| encoding);
+    let (text, is_malformed) = encoding.decode_without_bom_handling(bytes);
+    if is_malformed {
+        let before = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let line = before.filter(|c| *c == '\n').count() + 1;
+        return Err(NotText { line });
     }
-
-    /// The reverse of [`decode`]. A character that a code page lacks becomes `?`.
-    pub(crate) fn encode(self, text: &str) -> Vec<u8> {
-        let byte = |c| u8::try_from(c).unwrap_or(b'?');
-        match self {
-            Self::Utf8 => text.into(),
-            Self::Utf16Le => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-            Self::Utf16Be => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-            Self::CodePage => text.chars().map(byte).collect(),
-        }
-    }
+    Ok(text.into_owned())
 }
 
-/// The text of a small file, with its byte order mark. [`Encoding::encode`] gives the same bytes.
-pub(crate) fn decode(bytes: &[u8]) -> (String, Encoding) {
-    let encoding = Encoding::of(bytes);
-    let mut text = String::new();
-    match transcoded(bytes, encoding).read_to_string(&mut text) {
-        Ok(_) => (text, encoding),
-        Err(_) => (
-            bytes.iter().copied().map(char::from).collect(),
-            Encoding::CodePage,
-        ),
-    }
-}
-
-/// A PEM file as its parser needs it: UTF-8, with nothing around the lines. A byte order mark may
-/// be in the middle, where two files were joined.
+/// A PEM file as its parser needs it: UTF-8, with nothing around the lines. Where two files were
+/// joined, a byte order mark may be in the middle, and the parser would skip the section behind it.
+/// Bytes that are no text do no harm: the parser ignores them between sections, and refuses them inside.
 pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
-    let (text, _) = decode(bytes);
+    let (text, ..) = UTF_8.decode(bytes);
     let text = text.replace("----------BEGIN", "-----\n-----BEGIN");
     let lines = text.split(['\n', '\r', '\u{feff}']).map(words::trim);
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).chain([""]).collect();
     lines.join("\n").into_bytes()
 }
 
-/// Reads `file` as UTF-8 without a byte order mark. Bytes that are neither UTF-16 nor valid UTF-8
-/// pass unchanged, so that the caller can say where they are.
-///
-/// # Errors
-/// Those of `file`. Reading broken UTF-16 gives [`io::ErrorKind::InvalidData`].
-pub(crate) fn as_utf8<'a>(mut file: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
-    let start = first_bytes(&mut file)?;
-    let encoding = Encoding::of(&start);
-    let mut text = transcoded(Cursor::new(start).chain(file), encoding);
-    let mut start = first_bytes(&mut text)?;
-    if start == BYTE_ORDER_MARK.as_bytes() {
-        start.clear();
-    }
-    Ok(BufReader::new(Cursor::new(start).chain(text)))
+/// Reads `file` as UTF-8 without a byte order mark. Bytes that are not valid UTF-8 pass unchanged, so
+/// that the caller can say where they are.
+pub(crate) fn as_utf8(file: impl Read) -> impl BufRead {
+    BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file))
 }
 
-/// As many bytes as a byte order mark has in UTF-8, unless `file` ends before.
-fn first_bytes(file: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut start = Vec::new();
-    let length = BYTE_ORDER_MARK.len() as u64;
-    file.take(length).read_to_end(&mut start)?;
-    Ok(start)
-}
-
-fn transcoded<'a>(file: impl Read + 'a, encoding: Encoding) -> Box<dyn Read + 'a> {
-    let unit = match encoding {
-        Encoding::Utf16Le => u16::from_le_bytes,
-        Encoding::Utf16Be => u16::from_be_bytes,
-        Encoding::Utf8 | Encoding::CodePage => return Box::new(file),
-    };
-    Box::new(Utf16Reader {
-        file: BufReader::new(file),
-        unit,
-        decoded: VecDeque::new(),
-    })
-}
-
-/// Strict, because a replacement character would change the text in silence.
-struct Utf16Reader<R> {
-    file: BufReader<R>,
-    unit: fn([u8; 2]) -> u16,
-    decoded: VecDeque<u8>,
-}
-
-impl<R: Read> Utf16Reader<R> {
-    fn next_char(&mut self) -> io::Result<char> {
-        let broken = || io::Error::new(io::ErrorKind::InvalidData, "the text is not valid UTF-16");
-        let mut next_unit = || {
-            let mut bytes = [0; 2];
-            match self.file.read_exact(&mut bytes) {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(broken()),
-                read => read.map(|()| (self.unit)(bytes)),
-            }
-        };
-        let first = next_unit()?;
-        if let Some(character) = char::from_u32(first.into()) {
-            return Ok(character);
-        }
-        let pair = char::decode_utf16([first, next_unit()?]).next();
-        pair.and_then(Result::ok).ok_or_else(broken)
-    }
-}
-
-impl<R: Read> Read for Utf16Reader<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.decoded.len() < buffer.len() && !self.file.fill_buf()?.is_empty() {
-            let character = self.next_char()?;
-            self.decoded
-                .extend(character.encode_utf8(&mut [0; 4]).bytes());
-        }
-        self.decoded.read(buffer)
-    }
+/// `text` in each encoding of Unicode, with a byte order mark.
+#[cfg(test)]
+pub(crate) fn as_windows_saves(text: &str) -> [Vec<u8>; 3] {
+    let text = format!("\u{feff}{text}");
+    [
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        text.into(),
+    ]
 }
 
 #[cfg(test)]
@@ -143,36 +60,19 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn read(bytes: &[u8]) -> io::Result<String> {
-        io::read_to_string(as_utf8(bytes)?)
-    }
-
     #[test]
     fn every_encoding_of_unicode_gives_the_same_text() {
         for text in ["", "a", "{\"name\": \"Zoë 🦀\"}\r\n"] {
-            for encoding in [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be] {
-                for mark in ["", BYTE_ORDER_MARK] {
-                    let saved = encoding.encode(&format!("{mark}{text}"));
-                    assert_eq!(read(&saved).unwrap(), text, "{encoding:?}");
-                }
+            for saved in as_windows_saves(text) {
+                assert_eq!(std::io::read_to_string(as_utf8(&saved[..])).unwrap(), text);
+                assert_eq!(decode(&saved).unwrap(), format!("\u{feff}{text}"));
             }
         }
     }
 
     #[test]
-    fn broken_utf16_is_an_error() {
-        for bytes in [&b"a\0b"[..], b"a\0\0\xd8", b"a\0\0\xd8b\0"] {
-            let kind = read(bytes).unwrap_err().kind();
-            assert_eq!(kind, io::ErrorKind::InvalidData);
-        }
-    }
-
-    proptest::proptest! {
-        #![proptest_config(common::seed::cases(256))]
-        #[test]
-        fn decoding_and_encoding_keep_every_byte(bytes in proptest::collection::vec(0..=u8::MAX, 0..12)) {
-            let (text, encoding) = decode(&bytes);
-            assert_eq!(encoding.encode(&text), bytes);
-        }
+    fn a_byte_of_another_encoding_is_refused_with_its_line() {
+        assert_eq!(decode(b"a\nZo\xeb\nb").unwrap_err().line, 2);
+        assert_eq!(decode(b"\xff\xfea\0\0\xd8b\0").unwrap_err().line, 1);
     }
 }

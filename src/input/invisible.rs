@@ -31,19 +31,9 @@ impl Invisible {
 /// Describes the character, as a clause that follows "which" in a message.
 impl fmt::Display for Invisible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = match self.character {
-            ' ' => "a blank",
-            '\t' => "a tab",
-            '\n' => "a line feed",
-            '\r' => "a carriage return",
-            '\u{a0}' => "a no-break space",
-            '\u{200b}' => "a zero width space",
-            '\u{feff}' => "a byte order mark",
-            c if c.is_control() => "a control character",
-            _ => "an invisible character",
-        };
-        let code = u32::from(self.character);
-        write!(f, "{} {name} (U+{code:04X})", self.place)
+        let Self { character, place } = *self;
+        let code = u32::from(character);
+        write!(f, "{place} the invisible character {character:?} (U+{code:04X})")
     }
 }
 

@@ -4,30 +4,10 @@ use std::time::Duration;
 
 use super::words::{ParseError, bare, trim};
 
-const SECOND: u64 = 1000;
-/// The names of each unit of time, in the singular, and its milliseconds.
-const TIME_UNITS: [(&[&str], u64); 6] = [
-    (&["ms", "msec", "millisecond"], 1),
-    (&["s", "sec", "second"], SECOND),
-    (&["m", "min", "minute"], 60 * SECOND),
-    (&["h", "hr", "hour"], 60 * 60 * SECOND),
-    (&["d", "day"], 24 * 60 * 60 * SECOND),
-    (&["w", "week"], 7 * 24 * 60 * 60 * SECOND),
-];
 
-/// A whole number: `1024`, `1_024`, `1,024` or `1024.0`.
+/// A whole number.
 pub(crate) fn integer(text: &str) -> Result<u64, ParseError> {
-    let mut groups = text.split(',');
-    let is_grouped = groups.next().is_some_and(|first| !first.starts_with('0'))
-        && groups.all(|group| group.len() == 3);
-    let number = match is_grouped {
-        true => text.replace(',', ""),
-        false => text.to_owned(),
-    };
-    match times(&number, 1)? {
-        (whole, true) => Ok(whole),
-        (_, false) => Err(ParseError::Invalid),
-    }
+    text.parse().or(Err(ParseError::Invalid))
 }
 
 /// Bytes. `MB` is 1000 times 1000; `MiB` is 1024 times 1024, and so is `M`, as in systemd.
@@ -44,7 +24,7 @@ pub(crate) fn size(text: &str) -> Result<u64, ParseError> {
         Some(("" | "i" | "ib", power)) => 1024_u64.pow(power),
         _ => return Err(ParseError::Invalid),
     };
-    Ok(times(number, factor)?.0)
+    times(number, factor)
 }
 
 /// How often `unit` fits into a time such as `1.5s` or `1h 30min`. A bare number counts `unit`.
@@ -52,21 +32,14 @@ pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, ParseError> {
     if split_number(text).1.is_empty() {
         return integer(text);
     }
-    let (mut rest, mut total) = (text, Duration::ZERO);
-    while !rest.is_empty() {
-        let (number, after) = split_number(rest);
-        let end = after.find(|c: char| !c.is_ascii_alphabetic());
-        let (name, after) = after.split_at(end.unwrap_or(after.len()));
-        let (milliseconds, _) = times(number, time_unit(name)?)?;
-        total = total.saturating_add(Duration::from_millis(milliseconds));
-        rest = trim(after);
+    if text.split(|c: char| !c.is_alphabetic()).any(|name| name == "M") {
+        return Err(ParseError::because("may mean minutes or months"));
     }
-    match total.as_millis().is_multiple_of(unit.as_millis()) {
-        true => u64::try_from(total.as_millis() / unit.as_millis()).or(Err(ParseError::Invalid)),
-        false => Err(ParseError::Because(format!(
-            "is not a multiple of {unit:?}"
-        ))),
+    let total = humantime::parse_duration(&text.to_ascii_lowercase()).or(Err(ParseError::Invalid))?;
+    if !total.as_nanos().is_multiple_of(unit.as_nanos()) {
+        return Err(ParseError::Because(format!("is not a multiple of {unit:?}")));
     }
+    u64::try_from(total.as_nanos() / unit.as_nanos()).or(Err(ParseError::Invalid))
 }
 
 /// Parses a time on the command line.
@@ -76,15 +49,6 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
         .map_err(|parse_error| parse_error.message(&format!("{text:?}"), expected))
 }
 
-fn time_unit(name: &str) -> Result<u64, ParseError> {
-    if name == "M" {
-        return Err(ParseError::because("may mean minutes or months"));
-    }
-    let name = name.to_ascii_lowercase();
-    let find = |name: &str| TIME_UNITS.iter().find(|(names, _)| names.contains(&name));
-    let unit = find(&name).or_else(|| find(name.strip_suffix('s')?));
-    unit.map(|(_, length)| *length).ok_or(ParseError::Invalid)
-}
 
 /// The number at the start of `text`, and what follows it.
 fn split_number(text: &str) -> (&str, &str) {
@@ -93,8 +57,8 @@ fn split_number(text: &str) -> (&str, &str) {
     (number, trim(rest))
 }
 
-/// A decimal number times `factor`, rounded down, and whether that is exact.
-fn times(number: &str, factor: u64) -> Result<(u64, bool), ParseError> {
+/// A decimal number times `factor`, rounded down.
+fn times(number: &str, factor: u64) -> Result<u64, ParseError> {
     let number = number.replace('_', "");
     let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((&number, ""));
     let digits: u64 = [whole, fraction]
@@ -109,8 +73,7 @@ fn times(number: &str, factor: u64) -> Result<(u64, bool), ParseError> {
     let divisor = places.and_then(|places| 10_u128.checked_pow(places));
     let divisor = divisor.ok_or(ParseError::Invalid)?;
     let product = u128::from(digits) * u128::from(factor);
-    let rounded = u64::try_from(product / divisor).or(Err(ParseError::Invalid))?;
-    Ok((rounded, product.is_multiple_of(divisor)))
+    u64::try_from(product / divisor).or(Err(ParseError::Invalid))
 }
 
 #[cfg(test)]
@@ -118,11 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_whole_number_may_have_separators_and_a_fraction_of_zero() {
-        for text in ["1024", "+1024", "01024", "1_024", "1,024", "1024.0"] {
+    fn a_whole_number_has_neither_separators_nor_a_fraction() {
+        for text in ["1024", "+1024", "01024"] {
             assert_eq!(integer(text), Ok(1024), "{text}");
         }
-        for text in ["", ".", "-1", "1.5", "1,5", "0,500", "1.000", "1k", "1 2"] {
+        for text in ["", ".", "-1", "1.5", "1,5", "1,024", "1.000", "1k", "1 2"] {
             assert!(integer(text).is_err(), "{text}");
         }
     }
@@ -131,7 +94,7 @@ mod tests {
     fn a_size_has_a_decimal_or_a_binary_unit() {
         for (text, bytes) in [
             ("1048576", 1 << 20),
-            ("1,048,576 bytes", 1 << 20),
+            ("1048576 bytes", 1 << 20),
             ("1KiB", 1 << 10),
             ("256MB", 256_000_000),
             ("256 mb", 256_000_000),
@@ -163,7 +126,7 @@ mod tests {
         ] {
             assert_eq!(milliseconds(text), Ok(expected), "{text}");
         }
-        for text in ["", "s", "1.5", "-1s", "1M", "1h30", "1 year", "1s!"] {
+        for text in ["", "s", "1.5", "-1s", "1M", "1h30", "1 eon", "1s!"] {
             assert!(milliseconds(text).is_err(), "{text}");
         }
         assert_eq!(seconds("24h"), Ok(86400));

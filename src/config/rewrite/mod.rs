@@ -2,7 +2,7 @@
 //!
 //! The file belongs to the operator: comments, order, white space, encoding, line ends, mode, owner,
 //! attributes and a symbolic link to it stay as they are. It is replaced atomically, and only when
-//! something in it has to change. Lines that are only nearly TOML (`near_toml`) then become TOML.
+//! something in it has to change. A file in UTF-16 then becomes UTF-8.
 //!
 //! A new file cannot get an owner, a group or an access list that this process may not give away, or
 //! that its user namespace does not map (`PrivateUsers=yes`). Then the new file only stands in while
@@ -18,7 +18,6 @@ use xattr::FileExt as _;
 
 pub(crate) use self::set::{NewSetting, with_settings};
 use super::sources::config_file::MAX_FILE;
-use super::sources::near_toml::repaired;
 use super::values::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
@@ -195,10 +194,10 @@ pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
     edit::backend_in(&text_of(path)).is_some_and(|(named, _)| named != backend)
 }
 
-/// The text of a configuration file, as TOML. Empty if the file cannot be read.
+/// The text of a configuration file. Empty if the file cannot be read.
 pub(crate) fn text_of(path: &Path) -> String {
     let read = durable::follow(path).ok().and_then(|path| read(&path).ok());
-    read.map_or_else(String::new, |(_, bytes)| repaired(&decode(&bytes).0))
+    read.map_or_else(String::new, |(_, text)| text)
 }
 
 fn rewrite(
@@ -220,22 +219,21 @@ fn rewrite(
     }
     let put_original_back = || {
         let (stand_in, bytes) = read(&path)?;
-        let put_back = stand_in.replace_with_original(&path, &original, &bytes);
+        let put_back = stand_in.replace_with_original(&path, &original, bytes.as_bytes());
         put_back.map_err(replace_error)
     };
     if durable::exists(&original) {
         put_original_back()?;
     }
 
-    let (old, bytes) = read(&path)?;
-    let (text, encoding) = decode(&bytes);
-    let text = repaired(&text);
+    let (old, text) = read(&path)?;
     let new_text = edit(&text)?;
     if new_text == text {
         return Ok(RewriteOutcome::Unchanged);
     }
     check_writable(&path, old.file())?;
-    let (bytes, mut is_refused) = (&encoding.encode(&new_text), false);
+    let bytes = new_text.as_bytes();
+let mut is_refused = false;
     let is_linked = old.link_count().is_ok_and(|names| names > 1);
     let mut replaced = old.replace_content(&path, &temporary, bytes, |new| {
         let copied = copy_metadata(new, old.file()).inspect_err(|_| is_refused = true);
@@ -282,7 +280,7 @@ fn beside(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-fn read(path: &Path) -> Result<(ExaminedFile, Vec<u8>), RewriteFailure> {
+fn read(path: &Path) -> Result<(ExaminedFile, String), RewriteFailure> {
     let read = || {
         let file = ExaminedFile::new(durable::open(path)?)?;
         let mut bytes = Vec::new();
@@ -290,7 +288,7 @@ fn read(path: &Path) -> Result<(ExaminedFile, Vec<u8>), RewriteFailure> {
         if file.file().metadata()?.len() > MAX_FILE {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        Ok((file, bytes))
+        Ok((file, decode(&bytes).map_err(io::Error::other)?))
     };
     read().map_err(|source| RewriteFailure::Read {
         path: path.to_owned(),

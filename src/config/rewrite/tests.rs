@@ -311,19 +311,14 @@ fn a_failure_says_what_to_write_by_hand() {
 }
 
 #[test]
-fn the_encoding_of_the_file_is_kept() {
-    use crate::input::encoding::Encoding::{CodePage, Utf16Be, Utf16Le};
-    for (encoding, start) in [
-        (Utf16Le, "\u{feff}# é\n"),
-        (Utf16Be, "\u{feff}"),
-        (CodePage, "# é\n"),
-    ] {
+fn a_file_from_windows_is_rewritten_as_utf8_and_keeps_its_text() {
+    for saved in crate::input::encoding::as_windows_saves(&format!("# é\n{CONFIG}")) {
         let (_dir, path) = file("");
-        std::fs::write(&path, encoding.encode(&format!("{start}{CONFIG}"))).unwrap();
+        std::fs::write(&path, saved).unwrap();
         assert!(names_other_backend(&path, Backend::Sqlite));
         record_migration(&path, &migrated()).unwrap();
-        let expected = encoding.encode(&format!("{start}{}", expected()));
-        assert_eq!(std::fs::read(&path).unwrap(), expected, "{encoding:?}");
+        let expected = format!("\u{feff}# é\n{}", expected());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
     }
 }
 

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use super::command_line::Overrides;
 use super::foreign_variables::{CONFIG_VARIABLE, is_config_variable, is_ours};
 use super::fragments::{ConfigProblem, ConfigSource, Origin};
-use super::{legacy, near_toml};
+use super::legacy;
 use crate::config::{ConfigError, legacy_unit};
 use crate::fs::durable;
-use crate::input::encoding::{self, Encoding};
-use crate::input::{path, standard_stream, words};
+use crate::input::encoding;
+use crate::input::{path, standard_stream};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -66,13 +66,15 @@ impl ConfigSource {
             source.refuse(&locate(path, "", 0), None, message);
             return source;
         }
-        let (text, encoding) = encoding::decode(bytes);
-        if let Some(at) = uncertain_character(&text).filter(|_| encoding == Encoding::CodePage) {
-            let message = "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
-            source.refuse(&locate(path, &text, at), None, message.into());
-            return source;
-        }
-        let text = &near_toml::repaired(&text);
+        let text = &match encoding::decode(bytes) {
+            Ok(text) => text,
+            Err(encoding::NotText { line }) => {
+                let place = Origin::File { path: path.to_owned(), line, column: 1 };
+                let message = "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
+                source.refuse(&place, None, message.into());
+                return source;
+            }
+        };
         match toml_edit::Document::parse(text.as_str()) {
             Ok(document) => {
                 let place = |span: Option<Range<usize>>| {
@@ -96,19 +98,6 @@ impl ConfigSource {
     }
 }
 
-/// The offset of the first character outside the comments that is not ASCII. Only ASCII is the
-/// same in all code pages.
-fn uncertain_character(text: &str) -> Option<usize> {
-    let mut start = 0;
-    text.split_inclusive('\n').find_map(|line| {
-        let setting = words::without_comment(line);
-        let is_certain = setting.starts_with('#') || setting.is_ascii();
-        let found = line.find(|c: char| !c.is_ascii()).filter(|_| !is_certain);
-        let found = found.map(|at| start + at);
-        start += line.len();
-        found
-    })
-}
 
 /// The line and column of a byte offset in `text`. The offset may be the end of `text`.
 fn locate(path: &Path, text: &str, offset: usize) -> Origin {

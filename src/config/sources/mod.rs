@@ -10,5 +10,4 @@ pub(crate) mod environment;
 pub(crate) mod foreign_variables;
 pub(crate) mod fragments;
 pub(crate) mod legacy;
-pub(crate) mod near_toml;
 pub(crate) mod secret_files;

@@ -27,7 +27,7 @@ fn an_export_of_etcd_is_decoded_and_a_binary_value_is_named() {
 
     let refused = ctl(&cluster, &[1], &["import", "-"], "key,value\na,b\n");
     printed(&refused, 65);
-    assert!(text(&refused).contains("standard input looks like CSV"));
+    assert!(text(&refused).contains("import reads uncompressed JSON"));
 }
 
 /// The large values put the two rows of `far` into different windows of the sort.

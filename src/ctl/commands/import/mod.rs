@@ -3,7 +3,6 @@
 //! - `rows`: finds the rows in JSON of any layout.
 //! - `survey`: judges what the rows hold, before any is written.
 //! - `decode`: turns a row into a key and a value.
-//! - `unsupported_formats`: names a file that is not JSON.
 //! - `writer`: sorts the pairs, and sends them in batches.
 //!
 //! A row that cannot be written, or whose key would lose its lease, is named and skipped, and the import
@@ -14,7 +13,6 @@ mod rows;
 mod survey;
 #[cfg(test)]
 mod tests;
-mod unsupported_formats;
 mod writer;
 
 use std::fs::File;
@@ -31,7 +29,6 @@ use self::survey::RowSurvey;
 use self::writer::SortingWriter;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
-use crate::ctl::files::compressed;
 use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
 use crate::input::path::visible_path;
@@ -136,7 +133,6 @@ pub(crate) fn import(
             imported,
             source: Box::new(CtlError::file("read", name)(error)),
         }),
-        Err(RowsError::OtherFormat(what)) => Err(refusal(&what)),
         Err(RowsError::Invalid(place, reason)) => Err(CtlError::Data(format!(
             "{place} of {file} {reason}; the {imported} keys before it are imported"
         ))),
@@ -189,27 +185,26 @@ fn survey(input: impl Read) -> RowSurvey {
     survey
 }
 
+/// Added to the error about a file that has no valid row.
+const ACCEPTED: &str = "import reads uncompressed JSON, as `aspenctl export`, \
+                        `etcdctl get \"\" --prefix -w json` and `consul kv export` write it";
+
 /// Hands the rows of `input` to `take`, in their order.
 fn read(
-    mut input: impl Read,
+    input: impl Read,
     format: Option<ImportFormat>,
     take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 ) -> Result<(), RowsError> {
-    let mut start = Vec::new();
-    let mut first_bytes = input.by_ref().take(unsupported_formats::START_BYTES);
-    first_bytes.read_to_end(&mut start).map_err(RowsError::Io)?;
-    let (mut decoder, mut has_rows) = (RowDecoder::new(format, take), false);
-    let read = rows::read(Cursor::new(&start).chain(input), &mut |row| {
+    let mut decoder = RowDecoder::new(format, take);
+    let mut has_rows = false;
+    let read = rows::read(input, &mut |row| {
         has_rows = true;
         decoder.add(row)
     });
     match read {
         Err(error @ RowsError::Taking(_)) => Err(error),
-        Err(error @ RowsError::Invalid(..)) if !has_rows => {
-            let what = unsupported_formats::describe(&start).map(str::to_owned);
-            Err(compressed::describe(&start)
-                .or(what)
-                .map_or(error, RowsError::OtherFormat))
+        Err(RowsError::Invalid(place, reason)) if !has_rows => {
+            Err(RowsError::Invalid(place, format!("{reason}; {ACCEPTED}")))
         }
         read => {
             let is_partial = read.as_ref().is_ok_and(|file| file.is_partial);

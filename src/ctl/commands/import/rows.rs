@@ -78,8 +78,6 @@ pub(super) enum RowsError {
     Io(io::Error),
     /// What is wrong at this place, as the rest of a sentence.
     Invalid(RowPlace, String),
-    /// What the file is, and what to do, as the rest of a sentence.
-    OtherFormat(String),
     /// The receiver of the rows has failed.
     Taking(CtlError),
 }
@@ -110,7 +108,7 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<FileSummary, R
     };
     let read = (|| {
         let mut text = LineCounter {
-            text: as_utf8(input).map_err(serde_json::Error::io)?,
+            text: as_utf8(input),
             line: &line,
             is_at_line_end: false,
         };

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::input::encoding::Encoding;
+use crate::input::encoding::as_windows_saves;
 
 /// The pairs as `key=value`, and all that is said about `file`.
 fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {
@@ -22,7 +22,6 @@ fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>
     });
     match read {
         Err(RowsError::Invalid(place, reason)) => said.push(format!("{place} {reason}")),
-        Err(RowsError::OtherFormat(what)) => said.push(what),
         read => read.unwrap(),
     }
     (pairs, said.join("\n"))
@@ -79,18 +78,11 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
         ]);
     }
     for file in files {
-        for encoding in [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be] {
-            for text in [
-                file.clone(),
-                format!("\u{feff}{file}").replace('\n', "\r\n"),
-            ] {
-                let (pairs, said) = outcome(encoding.encode(&text), None);
-                assert_eq!(pairs, PAIRS, "{encoding:?} {text}: {said}");
-                assert!(
-                    !said.contains("warning") && !said.contains("line"),
-                    "{said}"
-                );
-            }
+        let windows = as_windows_saves(&file.replace('\n', "\r\n"));
+        for saved in windows.into_iter().chain([file.clone().into_bytes()]) {
+            let (pairs, said) = outcome(saved, None);
+            assert_eq!(pairs, PAIRS, "{file}: {said}");
+            assert!(!said.contains("warning") && !said.contains("line"), "{said}");
         }
     }
 }
@@ -274,7 +266,7 @@ fn keys_of_several_namespaces_are_refused_in_any_format() {
 
 #[test]
 fn a_fault_is_named_with_its_place_after_the_rows_before_it() {
-    let ansi = Encoding::CodePage.encode(PLAIN);
+    let (ansi, ..) = encoding_rs::WINDOWS_1252.encode(PLAIN);
     let open = format!("{{\"key\":\"a\"\n{PLAIN}");
     for (rest, named) in [
         (
@@ -299,25 +291,25 @@ fn a_fault_is_named_with_its_place_after_the_rows_before_it() {
 }
 
 #[test]
-fn other_formats_are_named() {
+fn a_file_of_another_format_is_refused_with_the_formats_that_are_read() {
     let snapshot = [&[0; 16][..], b"\xed\xda\x0c\xed"].concat();
-    for (file, named) in [
-        (&b"key,value\na,b\n"[..], "CSV"),
-        (b"\"key\";\"value\"\n", "CSV"),
-        (b"1\tone\n", "TSV"),
-        (b"# keys\na: b, c\n", "YAML"),
-        (b"A=b,c\n", "KEY=VALUE"),
-        (b"[section]\n", "INI"),
-        (b"\"ClusterID\" : 1\n", "-w json"),
-        (b"<?xml", "XML"),
-        (b"/a\nb\n", "-w json"),
-        (b"\x1f\x8b\x08\0", "zcat"),
-        (b"SQLite format 3\0", "aspenctl restore"),
-        (b"\xff\xfe\0\0{\0\0\0", "UTF-32"),
-        (&snapshot, "snapshot of etcd"),
+    for file in [
+        &b"key,value\na,b\n"[..],
+        b"\"key\";\"value\"\n",
+        b"1\tone\n",
+        b"# keys\na: b, c\n",
+        b"A=b,c\n",
+        b"[section]\n",
+        b"\"ClusterID\" : 1\n",
+        b"<?xml",
+        b"/a\nb\n",
+        b"\x1f\x8b\x08\0",
+        b"SQLite format 3\0",
+        b"\xff\xfe\0\0{\0\0\0",
+        &snapshot,
     ] {
         let (pairs, said) = outcome(file, None);
-        assert!(pairs.is_empty() && said.contains(named), "{named}: {said}");
+        assert!(pairs.is_empty() && said.contains(ACCEPTED), "{said}");
     }
 }
 

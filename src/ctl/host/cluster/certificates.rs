@@ -167,12 +167,7 @@ pub(in crate::ctl::host) fn new_authority() -> Result<ApiAuthority, rcgen::Error
 /// The name of the CA follows from its key. So it signs without parsing its certificate, and a client
 /// can tell the CAs of two clusters apart.
 fn authority_name(key: &KeyPair) -> String {
-    let mark: String = key
-        .public_key_raw()
-        .iter()
-        .take(8)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let mark = hex::encode(&key.public_key_raw()[..8]);
     format!("{CA_NAME} {mark}")
 }
 

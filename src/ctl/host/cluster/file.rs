@@ -250,7 +250,7 @@ fn new(options: &ClusterFileOptions) -> Result<ClusterFile, CtlError> {
 
 pub(in crate::ctl::host) fn random_secret() -> Secret {
     let bytes: [u8; 24] = rand::random();
-    Secret::new(&bytes.map(|byte| format!("{byte:02x}")).concat())
+    Secret::new(&hex::encode(bytes))
 }
 
 fn of_running_member() -> Result<ClusterFile, CtlError> {

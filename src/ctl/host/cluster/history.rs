@@ -132,8 +132,7 @@ fn certificate_values(file: &ClusterFile) -> Values {
 
 pub(in crate::ctl::host) fn fingerprint(subject: Subject, value: &str) -> String {
     let hash = digest(&SHA256, format!("{subject}={value}").as_bytes());
-    let bytes = hash.as_ref().iter().take(FINGERPRINT_BYTES);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash.as_ref()[..FINGERPRINT_BYTES])
 }
 
 pub(in crate::ctl::host) fn fingerprints(values: &Values) -> BTreeSet<String> {

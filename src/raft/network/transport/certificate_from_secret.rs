@@ -70,11 +70,7 @@ fn authority(
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     // Authorities are looked up by name, so each secret's authority gets a different name.
-    let name: String = key
-        .public_key_raw()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let name = hex::encode(key.public_key_raw());
     params.distinguished_name.push(DnType::CommonName, name);
     let own = params.self_signed(&key)?;
     let added = authorities.add(own.into());
