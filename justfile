@@ -27,7 +27,7 @@ generate:
 
 # The documentation of all modules, not only of the library's interface
 internals:
-    RUSTDOCFLAGS='--cfg internals' cargo doc --no-deps --lib --open
+    cargo doc --no-deps --lib --document-private-items --open
 
 # Advisories, licences and sources of all dependencies; needs the network
 deny:

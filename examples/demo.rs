@@ -15,8 +15,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use aspen::exit::Exit;
-use aspen::service::{NodeArguments, run};
+use aspen::Exit;
+use aspen::internal::service::{NodeArguments, run};
 use clap::Parser as _;
 use nix::sys::signal::{Signal, kill};
 use ruzstd::decoding::StreamingDecoder;

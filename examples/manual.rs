@@ -12,10 +12,10 @@ use std::error::Error;
 use std::io::{self, Write};
 use std::path::Path;
 
-use aspen::config::DEFAULT_FILE;
-use aspen::config::keys_and_defaults::KEYS;
-use aspen::config::values::Backend;
-use aspen::fs::names;
+use aspen::Backend;
+use aspen::internal::config::DEFAULT_FILE;
+use aspen::internal::config::KEYS;
+use aspen::internal::names;
 use clap::builder::PossibleValuesParser;
 use clap::{Command, CommandFactory as _, ValueHint};
 use clap_complete::Shell;
@@ -46,7 +46,7 @@ struct Page {
 }
 
 fn pages() -> [Page; 3] {
-    let node = aspen::service::NodeArguments::command()
+    let node = aspen::internal::service::NodeArguments::command()
         .mut_arg("data_dir", |arg| arg.value_hint(ValueHint::DirPath))
         .mut_arg("storage_backend", |arg| {
             arg.value_parser(PossibleValuesParser::new(Backend::NAMES))
@@ -63,13 +63,13 @@ fn pages() -> [Page; 3] {
             see_also: "aspenctl(1), aspen-migrate(1), journalctl(1), systemd.service(5)",
         },
         Page {
-            command: aspen::migration::cli::MigrateArguments::command(),
+            command: aspen::internal::cli::MigrateArguments::command(),
             section: "1",
             more: Vec::new(),
             see_also: "aspen-node(8), aspenctl(1), sqlite3(1)",
         },
         Page {
-            command: aspen::ctl::CtlArguments::command(),
+            command: aspen::internal::ctl::CtlArguments::command(),
             section: "1",
             more: vec![("COMMANDS", commands())],
             see_also: "aspen-node(8), aspen-migrate(1)",
@@ -139,7 +139,7 @@ impl Page {
 
 /// The subcommands of `aspenctl`, each with its arguments.
 fn commands() -> Vec<(String, String)> {
-    let mut command = aspen::ctl::CtlArguments::command();
+    let mut command = aspen::internal::ctl::CtlArguments::command();
     command.build();
     let commands = command.get_subcommands().filter(|c| c.get_name() != "help");
     let entries = commands.map(|command| {

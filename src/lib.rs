@@ -63,43 +63,27 @@ pub use self::{
     os::exit::Exit,
 };
 
-// The rest serves Aspen's own programs; docs/internals/design.md has its map. It can change in any release.
-// `just internals` shows its documentation.
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod config;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod ctl;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod fs;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod http;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod migration;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod raft;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod service;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod telemetry;
+#[doc(hidden)]
+pub mod internal;
 
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod datafile;
+// docs/internals/design.md has the map of these modules, and the order in which they may import each other.
+mod config;
+mod ctl;
+mod datafile;
+mod fs;
+mod http;
 mod input;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod model;
+mod migration;
+mod model;
 mod net;
 mod os;
-pub mod protocol;
-pub mod raft_log;
-pub mod recovery;
-pub mod redb;
-pub mod rows;
-pub mod sqlite;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod store;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub use self::{
-    net::{certificate, lingering_close},
-    os::{blocking_pool, exit, panics, system_resources, systemd_notify, threads},
-};
+mod protocol;
+mod raft;
+mod raft_log;
+mod recovery;
+mod redb;
+mod rows;
+mod service;
+mod sqlite;
+mod store;
+mod telemetry;

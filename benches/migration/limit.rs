@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-use aspen::fs::{durable, names};
-use aspen::redb::header::Header;
-use aspen::redb::tree::{self, Scope};
+use aspen::internal::redb::Header;
+use aspen::internal::redb::{self, Scope};
+use aspen::internal::{durable, names};
 
 use crate::common::{Result, read_through};
 
@@ -26,7 +26,7 @@ pub(crate) fn prepare(source: &Path, dir: &Path) -> Result<()> {
         file.read_exact_at(page, at)
     };
     let commit = header.commit()?;
-    tree::walk(&commit, header.layout(), Scope::Everything, &mut read)?;
+    redb::walk(&commit, header.layout(), Scope::Everything, &mut read)?;
     pages.sort_unstable();
     pages.dedup_by(|next, range| {
         let follows = range.0 + range.1 as u64 == next.0 && range.1 < PIECE_BYTES;

@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aspen::system_resources::memory;
+use aspen::internal::os;
 
 use crate::common::cgroup::Group;
 use crate::common::{Result, Runs, data_dir, empty_dir, sync_disks};
@@ -133,7 +133,7 @@ fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
         _ => Machine::Whole,
     };
     let read = sample(Work::Read, Start::Cold, same_disk)?.seconds;
-    let warm = match memory::can_hold(source.metadata()?.len()) {
+    let warm = match os::can_hold(source.metadata()?.len()) {
         true => Some(sample(case.work, Start::Warm, Machine::Whole)?.seconds),
         false => None,
     };

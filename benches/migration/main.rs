@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::fs::names;
+use aspen::internal::names;
 use common::cgroup::Group;
 use common::{Result, Runs, data_dir, drop_caches, empty_dir, read_through, sync_disks};
 use little_memory::{CASES, Case};

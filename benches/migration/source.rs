@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::fs::names;
-use aspen::redb::tables;
+use aspen::internal::names;
+use aspen::internal::redb;
 
 use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};
@@ -73,7 +73,7 @@ fn derived(
     name: &str,
     make: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
-    let fingerprint = aspen::datafile::reader::identify(legacy)?.1.fingerprint;
+    let fingerprint = aspen::internal::datafile::identify(legacy)?.1.fingerprint;
     let dir = data_dir().join(format!("{kind}-{fingerprint}"));
     if !dir.exists() {
         eprintln!("making {}", dir.join(name).display());
@@ -90,7 +90,7 @@ pub(crate) fn closed(legacy: &Path) -> Result<PathBuf> {
         work::back_up(legacy, path)?;
         let database = redb2::Database::open(path)?;
         let write = database.begin_write()?;
-        let snapshots = redb2::TableDefinition::<&str, &[u8]>::new(tables::SNAPSHOTS);
+        let snapshots = redb2::TableDefinition::<&str, &[u8]>::new(redb::SNAPSHOTS);
         write.delete_table(snapshots)?;
         Ok(write.commit()?)
     })
@@ -117,7 +117,7 @@ fn leave_open(path: &Path) -> Result<()> {
 /// Returns a SQLite file that a migration made from `legacy`. Its rows are stored in key order.
 pub(crate) fn migrated(legacy: &Path) -> Result<PathBuf> {
     derived(legacy, "migrated", work::COPY, |path| {
-        let dir = aspen::fs::durable::parent(path);
+        let dir = aspen::internal::durable::parent(path);
         crate::child(Work::Forward, legacy, dir).map(drop)
     })
 }
@@ -128,7 +128,7 @@ pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
     let migrated = migrated(legacy)?;
     derived(legacy, "scattered", work::COPY, |path| {
         let database = rusqlite::Connection::open(path)?;
-        database.execute_batch(aspen::sqlite::SCHEMA)?;
+        database.execute_batch(aspen::internal::sqlite::SCHEMA)?;
         database.execute("ATTACH ?1 AS migrated", [migrated.to_string_lossy()])?;
         Ok(database.execute_batch(
             "PRAGMA cache_size = -200000;

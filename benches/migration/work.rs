@@ -7,15 +7,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use aspen::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
-use aspen::fs::lock::LockedDir;
-use aspen::fs::names::DataDir;
-use aspen::migration::convert::{Conversion, IfExists, convert, survey};
-use aspen::migration::history::{Record, RunInfo};
-use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
-use aspen::migration::{MigrationOptions, prepare_keeping};
-use aspen::redb::overlay::Overlay;
-use aspen::rows::kind::Kind;
+use aspen::DataDir;
+use aspen::LockedDir;
+use aspen::Record;
+use aspen::internal::config::DEFAULT_LOG_KEEP;
+use aspen::internal::migration::RunInfo;
+use aspen::internal::migration::{Conversion, IfExists, convert, convert_dry};
+use aspen::internal::redb::ReadOnlyOverlay;
+use aspen::internal::rows::FileKind;
+use aspen::{Backend, BackupKind, Verify};
+use aspen::{Control, MigrationEvent, Observer, Phase};
+use aspen::{MigrationOptions, prepare_keeping};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -137,9 +139,9 @@ impl Work {
             Self::Backup => timed(|| back_up(source, &dir.join("backup")))?,
             Self::Scan => timed(|| scan(source, &mut |_, _| {}))?,
             Self::Plain => plain(source, &dir.join("plain.db"), &mut parts)?,
-            Self::Verified => copy(source, dir, Kind::Sqlite, &mut parts)?,
-            Self::Forward => timed(|| copy(source, dir, Kind::Sqlite, &mut parts))?,
-            Self::Back => timed(|| copy(source, dir, Kind::Redb, &mut parts))?,
+            Self::Verified => copy(source, dir, FileKind::Sqlite, &mut parts)?,
+            Self::Forward => timed(|| copy(source, dir, FileKind::Sqlite, &mut parts))?,
+            Self::Back => timed(|| copy(source, dir, FileKind::Redb, &mut parts))?,
             Self::DryRun => timed(|| dry_run(source, dir))?,
             Self::Read => timed(|| read_through(source))?,
             Self::Limit => crate::limit::measure(source, dir)?,
@@ -223,7 +225,7 @@ fn write_sequentially(path: &Path) -> Result<()> {
 
 pub(crate) fn back_up(source: &Path, target: &Path) -> Result<()> {
     let (from, to) = (File::open(source)?, File::create_new(target)?);
-    aspen::fs::durable::copy(&from, &to, target, &mut |_| Ok(()))?;
+    aspen::internal::durable::copy(&from, &to, target, &mut |_| Ok(()))?;
     Ok(to.sync_all()?)
 }
 
@@ -232,7 +234,7 @@ pub(crate) fn back_up(source: &Path, target: &Path) -> Result<()> {
 /// source.
 fn scan(source: &Path, each: &mut dyn FnMut(&str, &str)) -> Result<()> {
     use redb2::ReadableTable as _;
-    let overlay = Overlay::new(File::open(source)?, Arc::default())?;
+    let overlay = ReadOnlyOverlay::new(File::open(source)?, Arc::default())?;
     let db = redb2::Builder::new().create_with_backend(overlay)?;
     let read = db.begin_read()?;
     let rows = read.open_table(redb2::TableDefinition::<&str, &str>::new("sm_kv"))?;
@@ -278,7 +280,7 @@ fn request<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Con
     Conversion {
         source,
         target,
-        target_kind: Kind::Sqlite,
+        target_kind: FileKind::Sqlite,
         for_legacy: false,
         backup: None,
         extra_bytes: 0,
@@ -289,7 +291,7 @@ fn request<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Con
 
 fn dry_run(source: &Path, dir: &Path) -> Result<Record> {
     let (target, run_info) = (dir.join(COPY), RunInfo::now(PROGRAM));
-    Ok(survey(
+    Ok(convert_dry(
         &request(source, &target, &run_info),
         &Clock::default().control(),
     )?)
@@ -306,7 +308,7 @@ fn note_steps(record: &Record, parts: &mut BTreeMap<String, f64>) {
 fn copy(
     source: &Path,
     dir: &Path,
-    target_kind: Kind,
+    target_kind: FileKind,
     parts: &mut BTreeMap<String, f64>,
 ) -> Result<f64> {
     let (target, run_info) = (&dir.join(COPY), RunInfo::now(PROGRAM));
@@ -337,9 +339,9 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     let locked = LockedDir::take(DataDir::new(dir), PROGRAM)?;
     let prepared = prepare_keeping(&locked, &options, DEFAULT_LOG_KEEP, &clock.control())?;
     // A node's start-up path ends when it has opened the database, so the time includes that step.
-    let access = aspen::sqlite::Access::Write;
+    let access = aspen::internal::sqlite::Access::Write;
     let connection = match prepared.storage() {
-        aspen::migration::StorageLocation::Sqlite(path) => Some(aspen::sqlite::open(path, access)?),
+        aspen::StorageLocation::Sqlite(path) => Some(aspen::internal::sqlite::open(path, access)?),
         _ => None,
     };
     let seconds = started.elapsed().as_secs_f64();

@@ -8,5 +8,5 @@ mod sealed_file;
 mod seeds;
 
 fuzz_target!(init: seeds::write(sealed_file::changed_fields()), |bytes: &[u8]| {
-    aspen::redb::fuzz_cursor(sealed_file::changed_by(bytes));
+    aspen::internal::redb::fuzz_cursor(sealed_file::changed_by(bytes));
 });

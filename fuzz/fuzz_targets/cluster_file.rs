@@ -24,6 +24,6 @@ fn recorded() -> Vec<String> {
 
 fuzz_target!(init: seeds::write(recorded()), |bytes: &[u8]| {
     for (before, after) in FRAMES.iter().filter_map(|frame| frame.split_once('$')) {
-        aspen::ctl::fuzz_cluster_file(&[before.as_bytes(), bytes, after.as_bytes()].concat());
+        aspen::internal::ctl::fuzz_cluster_file(&[before.as_bytes(), bytes, after.as_bytes()].concat());
     }
 });

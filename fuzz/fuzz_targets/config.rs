@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use aspen::config::Overrides;
+use aspen::internal::config::Overrides;
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;
@@ -38,7 +38,7 @@ fuzz_target!(init: seeds::write(files()), |bytes: &[u8]| {
         config: Some(file),
         ..Overrides::default()
     };
-    match aspen::config::load(&overrides, [], Path::new("/nonexistent")) {
+    match aspen::internal::config::load(&overrides, [], Path::new("/nonexistent")) {
         Ok(loaded) => assert!(!loaded.report().is_empty()),
         Err(error) => assert!(!error.to_string().is_empty()),
     }

@@ -1,7 +1,7 @@
 //! Whatever a watch asks for and a change holds, the response is one event with the right data.
 #![no_main]
 
-use aspen::raft::KeyChange;
+use aspen::internal::raft::KeyChange;
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ fuzz_target!(init: seeds::write(watches()), |input: Input<'_>| {
             ttl: None,
         });
     let changes = Vec::from_iter(changes);
-    let event = aspen::http::watch_event(query, last_event_id, &changes);
+    let event = aspen::internal::http::watch_event(query, last_event_id, &changes);
     let fields = event.strip_suffix("\n\n").expect("an empty line ends it");
     let mut lines = Vec::from_iter(fields.split(['\r', '\n']));
     let is_error = lines[0] == "event: error";

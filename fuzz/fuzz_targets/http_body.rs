@@ -1,9 +1,9 @@
 //! Whatever a body holds, it is refused or becomes a write within the limits.
 #![no_main]
 
-use aspen::model::entry::Plain;
-use aspen::model::limits;
-use aspen::http::input;
+use aspen::internal::model::Plain;
+use aspen::internal::model;
+use aspen::internal::input;
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;
@@ -25,8 +25,8 @@ fn bodies() -> Vec<String> {
 fuzz_target!(init: seeds::write(bodies()), |bytes: &[u8]| {
     let fits = |key: &str, value: &str| {
         !key.is_empty()
-            && key.len() <= limits::MAX_KEY_BYTES
-            && value.len() <= limits::MAX_VALUE_BYTES
+            && key.len() <= model::MAX_KEY_BYTES
+            && value.len() <= model::MAX_VALUE_BYTES
     };
     match input::set("k".to_owned(), bytes) {
         Ok(Plain::Set { key, value } | Plain::CompareAndSet { key, value, .. }) => {
@@ -39,12 +39,12 @@ fuzz_target!(init: seeds::write(bodies()), |bytes: &[u8]| {
         Err(_) => {}
     }
     if let Ok(key) = input::idempotency_key(bytes) {
-        assert!(!key.is_empty() && key.len() <= limits::MAX_IDEMPOTENCY_KEY_BYTES);
+        assert!(!key.is_empty() && key.len() <= model::MAX_IDEMPOTENCY_KEY_BYTES);
     }
     match input::batch(bytes) {
         Ok(Plain::Batch { set, delete }) => {
             assert!(set.iter().all(|(key, value)| fits(key, value)));
-            assert!(set.len() + delete.len() <= limits::MAX_BATCH_KEYS);
+            assert!(set.len() + delete.len() <= model::MAX_BATCH_KEYS);
         }
         Ok(Plain::Transaction(it)) => {
             assert!(it.set.iter().all(|(key, value, _)| fits(key, value)));

@@ -1,7 +1,7 @@
 //! Whatever a path or a query holds, it is refused or becomes a key or a page.
 #![no_main]
 
-use aspen::http::{input, limits};
+use aspen::internal::{input, http};
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;
@@ -18,6 +18,6 @@ fuzz_target!(init: seeds::write(TARGETS), |text: &str| {
     let _ = input::key(&format!("/api/kv/{text}"));
     let _ = (input::consistency(Some(text)), input::verbose(Some(text)));
     if let Ok((range, _)) = input::range(Some(text)) {
-        assert!((1..=limits::MAX_PAGE).contains(&range.limit));
+        assert!((1..=http::MAX_PAGE).contains(&range.limit));
     }
 });

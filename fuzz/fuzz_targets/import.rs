@@ -2,7 +2,7 @@
 //! unchanged, from their export.
 #![no_main]
 
-use aspen::ctl::imported_pairs;
+use aspen::internal::ctl::imported_pairs;
 use libfuzzer_sys::fuzz_target;
 use serde_json::json;
 
@@ -27,7 +27,7 @@ fuzz_target!(init: seeds::write(exports()), |file: &[u8]| {
     for format in [None, Some("json"), Some("etcd"), Some("consul")] {
         let (pairs, mut export) = (imported_pairs(file, format), String::new());
         for (key, value) in &pairs {
-            aspen::model::limits::check_pair(key, value).expect("a node accepts it");
+            aspen::internal::model::check_pair(key, value).expect("a node accepts it");
             export += &format!("{}\n", json!({ "key": key, "value": value }));
         }
         assert_eq!(imported_pairs(export.as_bytes(), Some("json")), pairs);

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use aspen::config::Overrides;
+use aspen::internal::config::Overrides;
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;
@@ -36,7 +36,7 @@ fuzz_target!(init: seeds::write(recorded()), |text: &str| {
         config: Some(file),
         ..Overrides::default()
     };
-    let shown = match aspen::config::load(&overrides, variables, Path::new("/nonexistent")) {
+    let shown = match aspen::internal::config::load(&overrides, variables, Path::new("/nonexistent")) {
         Ok(loaded) => loaded.report(),
         Err(error) => error.to_string(),
     };

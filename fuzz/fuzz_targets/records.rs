@@ -1,9 +1,9 @@
 //! Whatever a record holds, it is refused or is exactly what is written for it.
 #![no_main]
 
-use aspen::model::entry::{Entry, Vote};
-use aspen::model::idempotency::IdempotencyRecord;
-use aspen::model::raft_metadata;
+use aspen::internal::model::{Entry, Vote};
+use aspen::internal::model::IdempotencyRecord;
+use aspen::internal::model;
 use libfuzzer_sys::fuzz_target;
 use redb::{ReadableDatabase as _, ReadableTable as _};
 
@@ -50,16 +50,16 @@ fuzz_target!(init: seeds::write(stored()), |bytes: &[u8]| {
     if let Ok(vote) = Vote::decode(bytes) {
         assert_eq!(vote.encode().expect("encodes"), bytes);
     }
-    if let Ok(id) = raft_metadata::last_applied(bytes) {
+    if let Ok(id) = model::last_applied(bytes) {
         assert_eq!(
-            raft_metadata::encode_last_applied(id).expect("encodes"),
+            model::encode_last_applied(id).expect("encodes"),
             bytes
         );
     }
-    if let Ok(membership) = raft_metadata::membership(bytes) {
-        let again = raft_metadata::encode_membership(&membership).expect("encodes");
+    if let Ok(membership) = model::membership(bytes) {
+        let again = model::encode_membership(&membership).expect("encodes");
         assert_eq!(
-            raft_metadata::membership(&again).expect("decodes"),
+            model::membership(&again).expect("decodes"),
             membership
         );
     }

@@ -78,5 +78,5 @@ fuzz_target!(init: seeds::write(changed_fields()), |input: &[u8]| {
         bytes[at] = *byte;
     }
     let (database, wal) = bytes.split_at(files[0].len());
-    aspen::datafile::fuzz_salvage(&file_with(database), &file_with(wal));
+    aspen::internal::datafile::fuzz_salvage(&file_with(database), &file_with(wal));
 });

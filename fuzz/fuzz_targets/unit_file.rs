@@ -18,6 +18,6 @@ fn units() -> Vec<Vec<u8>> {
 fuzz_target!(init: seeds::write(units()), |text: &str| {
     // Few random names are those of a setting that is carried over.
     for start in ["", "[Service]\nBindPaths=", "[Service]\nIPAddressDeny="] {
-        aspen::ctl::fuzz_unit_file(&format!("{start}{text}"));
+        aspen::internal::ctl::fuzz_unit_file(&format!("{start}{text}"));
     }
 });

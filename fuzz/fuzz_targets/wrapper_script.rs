@@ -23,4 +23,4 @@ fn scripts() -> Vec<String> {
     )
 }
 
-fuzz_target!(init: seeds::write(scripts()), |script: &str| aspen::ctl::fuzz_wrapper(script));
+fuzz_target!(init: seeds::write(scripts()), |script: &str| aspen::internal::ctl::fuzz_wrapper(script));

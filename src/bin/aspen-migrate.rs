@@ -3,8 +3,8 @@
 
 use std::process::ExitCode;
 
-use aspen::exit;
-use aspen::migration::cli::{MigrateArguments, run, stop_on_signals};
+use aspen::internal::cli::{MigrateArguments, run, stop_on_signals};
+use aspen::internal::exit;
 
 fn main() -> ExitCode {
     match exit::command_line::<MigrateArguments>() {

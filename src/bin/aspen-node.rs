@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use aspen::exit;
-use aspen::service::{self, NodeArguments, run};
+use aspen::internal::exit;
+use aspen::internal::service::{self, NodeArguments, run};
 use nix::sys::prctl;
 
 /// Requests allocate in one thread and free in another all the time.

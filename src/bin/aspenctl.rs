@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use aspen::ctl::{CtlArguments, run, run_if_keeper};
-use aspen::exit;
+use aspen::internal::ctl::{CtlArguments, run, run_if_keeper};
+use aspen::internal::exit;
 
 fn main() -> ExitCode {
     if let Some(code) = run_if_keeper() {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::SettingsConflict;
 use super::clients;
-use super::sections::{ClusterSection, Sections};
+use super::sections::{ClusterSection, Settings};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
 /// in a row can be lost without an election.
@@ -19,7 +19,7 @@ const PEER_TLS: [&str; 3] = [
 ];
 
 /// Runs the checks that involve more than one value. `consent` ends the refusal of an open HTTP port.
-pub(super) fn conflicts(settings: &Sections, consent: &str) -> Vec<SettingsConflict> {
+pub(super) fn conflicts(settings: &Settings, consent: &str) -> Vec<SettingsConflict> {
     let mut found = clients::conflicts(&settings.http);
     found.extend(incomplete_http_tls(settings));
     found.extend(second_secret_without_main(settings));
@@ -37,7 +37,7 @@ pub(super) fn conflicts(settings: &Sections, consent: &str) -> Vec<SettingsConfl
 
 /// Detects a configuration that was copied to another machine with its id unchanged: two nodes
 /// would have the same id.
-fn address_of_another_member(settings: &Sections) -> Option<SettingsConflict> {
+fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
     if settings.cluster.join {
         // A joining node can replace an initial member, and reuse its address with a new id.
         return None;
@@ -62,7 +62,7 @@ fn address_of_another_member(settings: &Sections) -> Option<SettingsConflict> {
     })
 }
 
-fn incomplete_http_tls(settings: &Sections) -> Option<SettingsConflict> {
+fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
     let (certificate, key) = ("http.tls_certificate", "http.tls_key");
     let http = &settings.http;
     let (present, missing) = match (&http.tls_certificate, &http.tls_key) {
@@ -79,7 +79,7 @@ fn incomplete_http_tls(settings: &Sections) -> Option<SettingsConflict> {
 
 /// Refuses a `second_*` token or secret, which is used during a rotation, if the main one is not
 /// set. The operator could wrongly believe that the listener is properly protected.
-fn second_secret_without_main(settings: &Sections) -> impl Iterator<Item = SettingsConflict> {
+fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
     let pairs = [
         (
@@ -111,7 +111,7 @@ fn second_secret_without_main(settings: &Sections) -> impl Iterator<Item = Setti
     })
 }
 
-fn unprotected_http_listener(settings: &Sections, consent: &str) -> Option<SettingsConflict> {
+fn unprotected_http_listener(settings: &Settings, consent: &str) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
@@ -147,7 +147,7 @@ fn unprotected_http_listener(settings: &Sections, consent: &str) -> Option<Setti
     })
 }
 
-fn slow_heartbeat(settings: &Sections) -> Option<SettingsConflict> {
+fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
     let (election_timeout, heartbeat) = (settings.raft.election_timeout, settings.raft.heartbeat);
     (heartbeat * HEARTBEATS_PER_ELECTION_TIMEOUT >= election_timeout).then(|| SettingsConflict {
         key: "raft.heartbeat_ms".into(),
@@ -215,7 +215,7 @@ fn unprotected_peer_listener(cluster: &ClusterSection) -> Option<SettingsConflic
     })
 }
 
-fn same_listener(settings: &Sections) -> Option<SettingsConflict> {
+fn same_listener(settings: &Settings) -> Option<SettingsConflict> {
     let (http, peers) = (settings.http.listen, settings.cluster.peer_listen);
     // The wildcard address of IPv6, `[::]`, covers all IPv4 addresses too.
     let covers = |all: SocketAddr, one: SocketAddr| {
@@ -232,7 +232,7 @@ fn same_listener(settings: &Sections) -> Option<SettingsConflict> {
     })
 }
 
-fn incomplete_members(settings: &Sections) -> Vec<SettingsConflict> {
+fn incomplete_members(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     for (id, member) in &settings.cluster.initial_members {
         let peer = format!("cluster.initial_members.{id}.peer");
@@ -251,7 +251,7 @@ fn incomplete_members(settings: &Sections) -> Vec<SettingsConflict> {
     found
 }
 
-fn shared_addresses(settings: &Sections) -> Vec<SettingsConflict> {
+fn shared_addresses(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     let mut owners = BTreeMap::new();
     for (id, member) in &settings.cluster.initial_members {

@@ -8,7 +8,7 @@ use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
-use super::sections::Sections;
+use super::sections::Settings;
 use super::sources::credentials::credential_prefixes;
 use super::sources::fragments::{self, ConfigSource, Fragment, Origin};
 use super::sources::legacy::LegacyFlags;
@@ -200,8 +200,8 @@ fn settings_of(
     unreadable_secrets: Vec<String>,
     reader: ReadBy,
     consent: &str,
-) -> Result<(Sections, Vec<ConfigProblem>), ConfigError> {
-    let settings: Sections = match figment.extract() {
+) -> Result<(Settings, Vec<ConfigProblem>), ConfigError> {
+    let settings: Settings = match figment.extract() {
         Ok(settings) => settings,
         Err(errors) => {
             problems.extend(extraction_problems(errors));

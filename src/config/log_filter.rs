@@ -8,7 +8,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
     "Cannot understand {part:?} in the log filter {filter:?}: expected off, error, warn, info, \
      debug, trace or TARGET=LEVEL, separated by commas, such as \"info,aspen::raft=debug\""
 )]
-pub struct FilterError {
+pub(crate) struct FilterError {
     filter: String,
     part: String,
 }
@@ -30,7 +30,7 @@ const CONSENSUS_TARGET: &str = "openraft";
 /// # Errors
 ///
 /// When a part has neither form. The error names the first such part.
-pub fn parse(filter: &str) -> Result<Targets, FilterError> {
+pub(crate) fn parse(filter: &str) -> Result<Targets, FilterError> {
     let mut default_level = LevelFilter::INFO;
     let mut target_levels = Vec::new();
     for part in filter.split(',').map(str::trim) {

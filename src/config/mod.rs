@@ -38,27 +38,27 @@ pub(crate) mod legacy;
 mod legacy_rules;
 pub(crate) mod legacy_unit;
 mod loader;
-pub mod log_filter;
+pub(crate) mod log_filter;
 mod report;
-pub mod rewrite;
-pub mod sections;
+pub(crate) mod rewrite;
+pub(crate) mod sections;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod translate;
 pub(crate) mod unit_credentials;
 pub(crate) mod unit_file;
-pub mod values;
+pub(crate) mod values;
 
 pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
-pub use self::sources::fragments::{ConfigProblem, Origin};
+pub(crate) use self::sources::fragments::{ConfigProblem, Origin};
 
-pub use self::keys::keys_and_defaults;
+pub(crate) use self::keys::keys_and_defaults;
 use self::keys::value_types::Diagnostic;
 use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
-use self::sections::Sections;
+use self::sections::Settings;
 pub(crate) use self::sources::credentials::{
     CREDENTIAL_STORES, CredentialUpdate, credential_update_file,
 };
@@ -67,7 +67,7 @@ pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;
 use crate::fs::durable;
 use crate::os::exit::Exit;
-use crate::os::system_resources::cure;
+use crate::os::system_resources::remedy;
 
 /// A conflict between values that are each valid alone.
 struct SettingsConflict {
@@ -102,7 +102,7 @@ pub enum ConfigError {
         path: PathBuf,
     },
     /// The file exists but cannot be read.
-    #[error("cannot read the configuration file {}; {}", path.display(), cure(source, "check that it is a file that this user may read (ls -l)"))]
+    #[error("cannot read the configuration file {}; {}", path.display(), remedy(source, "check that it is a file that this user may read (ls -l)"))]
     Read {
         /// The file.
         path: PathBuf,
@@ -144,7 +144,7 @@ impl ConfigError {
 #[derive(Debug)]
 pub struct LoadedConfig {
     /// The validated settings.
-    pub settings: Sections,
+    pub settings: Settings,
     /// The file that was read. `None` if no file was named and the default file does not exist.
     pub(crate) file: Option<PathBuf>,
     /// The configuration file if a secret is written in it, and the files that `KEY_file` names.
@@ -282,13 +282,13 @@ fn origin_of(figment: &Figment, path: &str) -> String {
 /// A value from one source that another source overrides with a different value. The node logs it
 /// at start. Values are as TOML writes them; secret ones are not shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contradiction {
+pub(crate) struct Contradiction {
     /// The key.
     pub key: String,
     /// The value that was given and has no effect.
-    pub given: String,
+    pub(crate) given: String,
     /// Where it was given.
-    pub given_by: Origin,
+    pub(crate) given_by: Origin,
     /// The effective value, or "not set" for a member that a whole table of members replaced.
     pub value: String,
     /// The origin of the effective value.

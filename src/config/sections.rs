@@ -16,7 +16,7 @@ use super::values::{
 
 /// All settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Sections {
+pub struct Settings {
     /// The node's id and data directory.
     pub node: NodeSection,
     /// The HTTP API.
@@ -31,7 +31,7 @@ pub struct Sections {
     pub log: LogSection,
 }
 
-impl Sections {
+impl Settings {
     /// The sections, or keys of `[log]`, in which `newer` has changes that a running node cannot
     /// apply.
     pub(crate) fn changes_that_need_a_restart(&self, newer: &Self) -> Vec<&'static str> {

@@ -75,7 +75,7 @@ impl Given {
         )
     }
 
-    fn settings(&self) -> Sections {
+    fn settings(&self) -> Settings {
         self.load().unwrap().settings
     }
 

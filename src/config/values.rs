@@ -9,60 +9,60 @@ use serde::Deserialize;
 /// The maximum number of read connections. Each needs two descriptors, for the database and for its
 /// WAL. The total stays far below systemd's usual hard limit of 524288 descriptors, to which the
 /// process raises its own limit.
-pub const MAX_POOL_SIZE: u64 = 1024;
+pub(crate) const MAX_POOL_SIZE: u64 = 1024;
 /// The minimum number of backups to keep: a rollback needs one.
-pub const MIN_KEEP_BACKUPS: u64 = 1;
+pub(crate) const MIN_KEEP_BACKUPS: u64 = 1;
 /// The smallest node id: 0 is what an unset id looks like in Raft messages.
-pub const MIN_NODE_ID: u64 = 1;
+pub(crate) const MIN_NODE_ID: u64 = 1;
 
 /// The maximum number of API connections. Each costs a descriptor, and a process is rarely allowed
 /// more descriptors than this.
-pub const MAX_CONNECTIONS: u64 = 1_000_000;
+pub(crate) const MAX_CONNECTIONS: u64 = 1_000_000;
 /// The minimum length of a token: 16 random hexadecimal digits are 64 bits,
 /// too many to be guessed over a network.
-pub const MIN_TOKEN: usize = 16;
+pub(crate) const MIN_TOKEN: usize = 16;
 /// The maximum length of a token: several times the length of a generated token.
-pub const MAX_TOKEN: usize = 128;
+pub(crate) const MAX_TOKEN: usize = 128;
 /// The minimum length of the secret between nodes. An attacker who reaches a node can test guesses
 /// offline, as fast as a computer allows. So the secret must be longer than a token: 32 random
 /// hexadecimal digits are 128 bits.
-pub const MIN_SECRET: usize = 32;
+pub(crate) const MIN_SECRET: usize = 32;
 /// The minimum number of different characters in the secret between nodes. It refuses patterns such
 /// as `abab...`. A random secret of 32 hexadecimal digits fails this check less often than once in
 /// 10 million times.
-pub const MIN_DISTINCT_CHARS: usize = 8;
+pub(crate) const MIN_DISTINCT_CHARS: usize = 8;
 /// The minimum and maximum of `raft.log_keep`, in bytes.
-pub const LOG_KEEP: RangeInclusive<u64> = 1 << 20..=1 << 40;
+pub(crate) const LOG_KEEP: RangeInclusive<u64> = 1 << 20..=1 << 40;
 /// The default of `raft.log_keep`, for programs that read no configuration.
 pub const DEFAULT_LOG_KEEP: u64 = 256 << 20;
 /// The range of the election timeout, in milliseconds. The minimum leaves time for one sync of the
 /// disk. The maximum is a minute, because a cluster whose leader has failed accepts no writes for
 /// that long.
-pub const ELECTION_MS: RangeInclusive<u64> = 50..=60_000;
+pub(crate) const ELECTION_MS: RangeInclusive<u64> = 50..=60_000;
 /// The shortest and the longest interval of heartbeats in milliseconds.
-pub const HEARTBEAT_MS: RangeInclusive<u64> = 10..=20_000;
+pub(crate) const HEARTBEAT_MS: RangeInclusive<u64> = 10..=20_000;
 /// The range of the interval between comparisons or scrubs, in seconds: 0 (never) to a year.
-pub const COMPARE_SECONDS: RangeInclusive<u64> = 0..=365 * 24 * 60 * 60;
+pub(crate) const COMPARE_SECONDS: RangeInclusive<u64> = 0..=365 * 24 * 60 * 60;
 
 /// Defines an enum whose variants have names in the configuration.
 macro_rules! choice {
     (
         $(#[$doc:meta])*
-        $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)+ }
+        $vis:vis $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)+ }
     ) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-        pub enum $name {
+        $vis enum $name {
             $($(#[$variant_doc])* #[serde(rename = $text)] $variant,)+
         }
 
         impl $name {
             /// The names in the configuration, in the order of the variants.
-            pub const NAMES: &'static [&'static str] = &[$($text,)+];
+            $vis const NAMES: &'static [&'static str] = &[$($text,)+];
 
             /// The name in the configuration.
             #[must_use]
-            pub fn name(self) -> &'static str {
+            $vis fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $text,)+
                 }
@@ -79,7 +79,7 @@ macro_rules! choice {
 
 choice! {
     /// Where the state machine lives.
-    Backend {
+    pub Backend {
         /// SQLite, the default.
         Sqlite = "sqlite",
         /// redb, deprecated.
@@ -91,7 +91,7 @@ choice! {
 
 choice! {
     /// How the legacy source is kept after a migration.
-    BackupKind {
+    pub BackupKind {
         /// A reflink (shared blocks) if the file system supports it, else a hard link, else a copy.
         Auto = "auto",
         /// A file of its own: a reflink if the file system supports it, else a copy.
@@ -103,7 +103,7 @@ choice! {
 
 choice! {
     /// The values of `migration.verify`. With either, every row of a copy is compared.
-    Verify {
+    pub Verify {
         /// Every row.
         Full = "full",
         /// The same as `Full`.
@@ -113,7 +113,7 @@ choice! {
 
 choice! {
     /// When a node that has to migrate begins to serve.
-    MigrationMode {
+    pub(crate) MigrationMode {
         /// After the migration.
         Offline = "offline",
         /// At once.
@@ -123,7 +123,7 @@ choice! {
 
 choice! {
     /// The format of the text log.
-    LogFormat {
+    pub(crate) LogFormat {
         /// The journal if standard error is connected to it, else text.
         Auto = "auto",
         /// Native journal fields.

@@ -13,7 +13,7 @@
 //! the same way. The caller, not this module, decides when a file is copied, and what the copy
 //! replaces.
 
-pub mod reader;
+pub(crate) mod reader;
 pub(crate) mod writer;
 
 #[cfg(feature = "fuzzing")]

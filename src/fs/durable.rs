@@ -33,7 +33,7 @@ use nix::sys::time::TimeSpec;
 
 pub(crate) use self::positioned_file::PositionedFile;
 pub use self::reflink::reflink;
-pub use self::write_behind::WriteBehind;
+pub(crate) use self::write_behind::WriteBehind;
 use super::directory_handle::{self, DirectoryEntry};
 pub use super::names::parent;
 use super::names::with_suffix;
@@ -42,21 +42,23 @@ use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 
 pub(crate) use self::copy::drop_cached_range_of;
-pub use self::copy::{
-    COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
-    has_data, read_ahead, reload_page_cache, start_writeback, write_back_and_wait,
+pub use self::copy::{COPY_CHUNK, Copied, copy, start_writeback};
+pub(crate) use self::copy::{
+    advise_random, advise_sequential, drop_cached_range, drop_page_cache, has_data, read_ahead,
+    reload_page_cache, write_back_and_wait,
 };
 pub(crate) use self::open_and_inspect::has_node_data;
-pub use self::open_and_inspect::{
-    exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_text_log,
-    open_to_append, open_to_write, read_file_or_pipe, read_regular_following_links, require_dir,
-    require_file, require_plain_companions, resolved_dir,
+pub(crate) use self::open_and_inspect::{
+    exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open_text_log, open_to_append,
+    read_file_or_pipe, read_regular_following_links, require_dir, require_file,
+    require_plain_companions, resolved_dir,
 };
+pub use self::open_and_inspect::{open, open_to_write};
 
 /// Mode of the files that Aspen makes: only their owner may use them.
-pub const FILE_MODE: u32 = 0o600;
+pub(crate) const FILE_MODE: u32 = 0o600;
 /// Mode of the directories that Aspen makes.
-pub const DIR_MODE: u32 = 0o750;
+pub(crate) const DIR_MODE: u32 = 0o750;
 
 /// A file operation that failed, with its path.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +90,7 @@ impl DurableError {
 
     /// The operating system's reason, without the operation and the path.
     #[must_use]
-    pub fn into_io(self) -> io::Error {
+    pub(crate) fn into_io(self) -> io::Error {
         self.source
     }
 
@@ -212,7 +214,7 @@ pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
 /// # Errors
 /// When the file system has no such files (some FUSE and network file systems), or this one cannot
 /// be made.
-pub fn create_unnamed(dir: &Path) -> Result<File> {
+pub(crate) fn create_unnamed(dir: &Path) -> Result<File> {
     context(
         directory_handle::create_unnamed(dir, FILE_MODE),
         "create a file in",
@@ -226,7 +228,7 @@ pub fn create_unnamed(dir: &Path) -> Result<File> {
 ///
 /// # Errors
 /// When the file's metadata cannot be read.
-pub fn watch(path: &Path) -> Result<()> {
+pub(crate) fn watch(path: &Path) -> Result<()> {
     context(directory_handle::watch(path), "read the metadata of", path)
 }
 
@@ -247,7 +249,7 @@ fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
 /// # Errors
 /// When something else has the name `from`, which then stays, `to` exists, or
 /// the file system refuses.
-pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
+pub(crate) fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
     context(require_name_of(from, examined), "rename", from)?;
     rename_new(from, to)
 }
@@ -258,7 +260,7 @@ pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
 ///
 /// # Errors
 /// When the old file cannot be removed, or the new one cannot be created.
-pub fn create_spare(path: &Path) -> Result<File> {
+pub(crate) fn create_spare(path: &Path) -> Result<File> {
     remove_spare(path)?;
     let file = context(create(path), "create", path)?;
     sync_directory(parent(path))?;
@@ -271,7 +273,7 @@ pub fn create_spare(path: &Path) -> Result<File> {
 ///
 /// # Errors
 /// When it is there and cannot be removed.
-pub fn remove_spare(path: &Path) -> Result<()> {
+pub(crate) fn remove_spare(path: &Path) -> Result<()> {
     context(unlink(path), "remove", path).map(|_| ())
 }
 
@@ -288,7 +290,7 @@ fn unlink(path: &Path) -> io::Result<bool> {
 ///
 /// # Errors
 /// When it cannot be created, or something else has its name.
-pub fn create_dir(path: &Path) -> Result<()> {
+pub(crate) fn create_dir(path: &Path) -> Result<()> {
     if is_dir(path) {
         return Ok(());
     }
@@ -303,7 +305,7 @@ pub fn create_dir(path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// When the device reports an error; the content is then unknown.
-pub fn fsync(file: &File, path: &Path) -> Result<()> {
+pub(crate) fn fsync(file: &File, path: &Path) -> Result<()> {
     assert_may_wait();
     crash_point("fsync", path);
     context(file.sync_all(), "fsync", path)
@@ -315,7 +317,7 @@ pub fn fsync(file: &File, path: &Path) -> Result<()> {
 /// Without this call, the thread would block in the write to the mapping instead. On kernels before
 /// 6.7, the process cannot map any other memory during that time. So all its threads would soon
 /// block, including the event loop.
-pub fn wait_for_disk(file: &File) {
+pub(crate) fn wait_for_disk(file: &File) {
     assert_may_wait();
     // This call only serves to wait: the kernel waits for the disk before it updates the timestamp.
     let _ = futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
@@ -325,7 +327,7 @@ pub fn wait_for_disk(file: &File) {
 ///
 /// # Errors
 /// When the directory cannot be opened or its device reports an error.
-pub fn fsync_parent(path: &Path) -> Result<()> {
+pub(crate) fn fsync_parent(path: &Path) -> Result<()> {
     let dir = parent(path);
     crash_point("fsync directory", dir);
     sync_directory(dir)
@@ -344,7 +346,7 @@ fn sync_directory(dir: &Path) -> Result<()> {
 /// `path`, or if that exists, the first unused name with a number appended: files that were set
 /// aside earlier are kept.
 #[must_use]
-pub fn unused_name(path: PathBuf) -> PathBuf {
+pub(crate) fn unused_name(path: PathBuf) -> PathBuf {
     let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
     let mut names = std::iter::once(path.clone()).chain(others);
     let free = names.find(|name| !exists(name));
@@ -355,7 +357,7 @@ pub fn unused_name(path: PathBuf) -> PathBuf {
 ///
 /// # Errors
 /// When `to` exists or the file system refuses.
-pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn rename_new(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename", to);
     let renamed = (|| {
         let (from, to) = (DirectoryEntry::of(from)?, DirectoryEntry::of(to)?);
@@ -388,7 +390,7 @@ pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
 ///
 /// # Errors
 /// When it is there and cannot be removed.
-pub fn remove(path: &Path) -> Result<bool> {
+pub(crate) fn remove(path: &Path) -> Result<bool> {
     crash_point("remove", path);
     context(unlink(path), "remove", path)
 }
@@ -398,7 +400,7 @@ pub fn remove(path: &Path) -> Result<bool> {
 /// # Errors
 /// When it cannot be opened, written or synced. After a failed write, the file is cut back to its
 /// old length, if that is possible.
-pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
+pub(crate) fn append(path: &Path, bytes: &[u8]) -> Result<()> {
     crash_point("append", path);
     let mut file = context(open_to_append(path, FILE_MODE), "open", path)?;
     let old_length = context(file.metadata(), "read the metadata of", path)?.len();
@@ -414,7 +416,7 @@ pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Whether the error means a lack of space: a full disk, an exhausted quota or a file size limit.
 #[must_use]
-pub fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_full(error: &io::Error) -> bool {
     Exhausted::of(error).is_some_and(Exhausted::is_space)
 }
 
@@ -423,7 +425,7 @@ pub fn is_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// When the file system cannot be asked.
-pub fn free_space(dir: &Path) -> Result<Option<u64>> {
+pub(crate) fn free_space(dir: &Path) -> Result<Option<u64>> {
     let stat = nix::sys::statvfs::statvfs(dir).map_err(io::Error::from);
     let stat = context(stat, "ask for the free space of", dir)?;
     let known = stat.blocks() > 0;
@@ -433,7 +435,7 @@ pub fn free_space(dir: &Path) -> Result<Option<u64>> {
 /// Free inodes on the file system that holds `dir`; `None` if only its space limits the number of
 /// files, if it has no free space, or if it cannot be queried.
 #[must_use]
-pub fn free_inodes(dir: &Path) -> Option<u64> {
+pub(crate) fn free_inodes(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;
     let free = (stat.blocks_available(), stat.files_available());
     limited_inodes(stat.files(), free)

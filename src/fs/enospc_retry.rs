@@ -105,7 +105,7 @@ impl EnospcRetry {
         if state.ended || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
-        let reason = format!("{cause}: {error}; {}", cause.cure());
+        let reason = format!("{cause}: {error}; {}", cause.remedy());
         state.waiting_calls += usize::from(!has_waited);
         state.reason = Some(reason);
         self.changed.wait_for(&mut state, PAUSE);

@@ -23,7 +23,7 @@ use crate::fs::directory_handle::{DirectoryEntry, HeldDirectory};
 use crate::fs::durable::{self, FILE_MODE};
 use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
-use crate::os::system_resources::cure;
+use crate::os::system_resources::remedy;
 
 /// Longest owner note that is read back.
 const MAX_OWNER_BYTES: usize = 200;
@@ -95,7 +95,7 @@ fn advice(path: &Path, error: &io::Error) -> String {
             "this user may not read it: make this user the owner of its directory and of all files \
              in it (chown -R)"
         }
-        _ => cure(error, "check that this user may write to its directory"),
+        _ => remedy(error, "check that this user may write to its directory"),
     };
     format!("; {advice}")
 }
@@ -271,7 +271,7 @@ fn owner(file: &File) -> Option<String> {
 ///
 /// # Errors
 /// When the file system has no locks, or `file` is not open for the access that `kind` needs.
-pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
+pub(crate) fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
     match fcntl(file, FcntlArg::F_OFD_SETLK(&range(kind, bytes)?)) {
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
         locked => Ok(locked.map(|_| true)?),
@@ -282,7 +282,7 @@ pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool>
 ///
 /// # Errors
 /// Never on Linux, where the constants fit.
-pub fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
+pub(crate) fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
     Ok(flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,
         l_whence: i16::try_from(SEEK_SET).map_err(io::Error::other)?,

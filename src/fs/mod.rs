@@ -12,18 +12,18 @@
 //! - `reserve`: the space that a node keeps free.
 //! - `shell_quote`: paths, quoted for the commands that messages print.
 
-pub mod attributes_and_quota;
+pub(crate) mod attributes_and_quota;
 pub(crate) mod directory_handle;
-pub mod durable;
+pub(crate) mod durable;
 pub(crate) mod enospc_retry;
-pub mod lock;
-pub mod names;
-pub mod open_elsewhere;
+pub(crate) mod lock;
+pub(crate) mod names;
+pub(crate) mod open_elsewhere;
 pub(crate) mod page_cache;
 pub(crate) mod privacy;
 pub(crate) mod reserve;
-pub mod same_file;
-pub mod shell_quote;
+pub(crate) mod same_file;
+pub(crate) mod shell_quote;
 pub(crate) mod temporary_file;
 
 /// What optional files, such as those of a sort, leave free of a volume. The reserve of a node

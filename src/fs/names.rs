@@ -11,7 +11,7 @@ const APPLIED_FILE: &str = "state-machine.db.applied";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
 /// The write-ahead log of the Raft log. It is removed when the Raft log is closed cleanly.
-pub const RAFT_LOG_WAL: &str = "raft-log.journal";
+pub(crate) const RAFT_LOG_WAL: &str = "raft-log.journal";
 /// The Raft log of a legacy node on SQLite. It is a redb file all the same.
 pub(crate) const LEGACY_SQLITE_LOG: &str = "raft-log.db";
 /// The file in which a legacy node keeps its id, whatever its backend.
@@ -21,9 +21,9 @@ pub const LOCK: &str = "aspen.lock";
 /// One JSON line for each migration that was completed.
 pub const HISTORY: &str = "migrations.jsonl";
 /// One JSON line for each new cluster that `restore` or `new-cluster` began in this directory.
-pub const RECOVERIES: &str = "recoveries.jsonl";
+pub(crate) const RECOVERIES: &str = "recoveries.jsonl";
 /// Exists until a restore into the directory has finished.
-pub const RESTORING: &str = "restore-unfinished";
+pub(crate) const RESTORING: &str = "restore-unfinished";
 /// Exists while the configuration file still names the old backend, because it could not be written.
 pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
 /// The node has run with `http.insecure` and a token for keys, so that setting alone opens no key.
@@ -36,10 +36,10 @@ pub(crate) const START_EMPTY: &str = "start-empty";
 pub(crate) const SET_ASIDE: &str = "set-aside";
 
 /// A SQLite file with the last snapshot that an in-memory state machine received.
-pub const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
+pub(crate) const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
 
 /// The text between a file's name and the time stamp of its backup.
-pub const BACKUP_INFIX: &str = ".backup-";
+pub(crate) const BACKUP_INFIX: &str = ".backup-";
 
 /// A data directory and the paths in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,7 +185,7 @@ pub fn parent(path: &Path) -> &Path {
 
 /// The write-ahead log of the Raft log `log`, beside it.
 #[must_use]
-pub fn raft_log_wal(log: &Path) -> PathBuf {
+pub(crate) fn raft_log_wal(log: &Path) -> PathBuf {
     log.with_file_name(RAFT_LOG_WAL)
 }
 
@@ -273,6 +273,6 @@ impl DataDir {
 
 /// The name under which a backup of `path` is made.
 #[must_use]
-pub fn temporary_backup(path: &Path) -> PathBuf {
+pub(crate) fn temporary_backup(path: &Path) -> PathBuf {
     temporary(&with_suffix(path, ".backup"))
 }

@@ -21,7 +21,7 @@ type Inode = (u64, u64);
 
 /// An open file, and its metadata when it was examined.
 #[derive(Debug)]
-pub struct ExaminedFile {
+pub(crate) struct ExaminedFile {
     file: File,
     inode: Inode,
     length: u64,
@@ -33,7 +33,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When its metadata cannot be read.
-    pub fn new(file: File) -> io::Result<Self> {
+    pub(crate) fn new(file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Self {
             file,
@@ -45,7 +45,7 @@ impl ExaminedFile {
 
     /// The file.
     #[must_use]
-    pub fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
@@ -53,7 +53,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When the metadata of `path` cannot be read. A missing `path` is not an error.
-    pub fn is_at(&self, path: &Path) -> io::Result<bool> {
+    pub(crate) fn is_at(&self, path: &Path) -> io::Result<bool> {
         durable::is_name_of(path, &self.file)
     }
 
@@ -61,7 +61,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When its metadata cannot be read.
-    pub fn is_unchanged(&self) -> io::Result<bool> {
+    pub(crate) fn is_unchanged(&self) -> io::Result<bool> {
         let metadata = self.file.metadata()?;
         let now = (metadata.len(), (metadata.mtime(), metadata.mtime_nsec()));
         Ok(now == (self.length, self.modified))
@@ -69,7 +69,7 @@ impl ExaminedFile {
 
     /// Whether both are the same file, under whatever names.
     #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.inode == other.inode
     }
 
@@ -77,7 +77,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When its metadata cannot be read.
-    pub fn link_count(&self) -> io::Result<u64> {
+    pub(crate) fn link_count(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.nlink())
     }
 
@@ -87,7 +87,7 @@ impl ExaminedFile {
     /// # Errors
     /// When `to` exists, the file system has no hard links, or this user may
     /// not link the file.
-    pub fn link(&self, to: &Path) -> Result<(), DurableError> {
+    pub(crate) fn link(&self, to: &Path) -> Result<(), DurableError> {
         crash_point("link", to);
         let linked = DirectoryEntry::of(to).and_then(|to| to.link_to(&self.file));
         context(linked, "link", to)
@@ -100,7 +100,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When it belongs to another user, or the directory cannot be read.
-    pub fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
+    pub(crate) fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
         let metadata = context(self.file.metadata(), "read the metadata of", path)?;
         if metadata.mode() & 0o077 == 0 {
             return Ok(());
@@ -123,7 +123,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When `from` does not exist, `to` exists, or the file system refuses.
-    pub fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
         durable::rename_new(from, to)?;
         if context(self.is_at(to), "read the metadata of", to)? {
             return Ok(true);
@@ -138,7 +138,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When the file system refuses.
-    pub fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+    pub(crate) fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         if !context(self.is_at(path), "read the metadata of", path)? {
             return Ok(false);
         }
@@ -163,7 +163,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When the file system refuses.
-    pub fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+    pub(crate) fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         let replaced = self.replace(path, new)?;
         if replaced {
             // `new` is a temporary name: if this call fails, the next start removes the file.
@@ -181,7 +181,7 @@ impl ExaminedFile {
     /// # Errors
     /// When any step fails. `path` then has its old content, or the new one if a step after the
     /// rename failed.
-    pub fn replace_content(
+    pub(crate) fn replace_content(
         &self,
         path: &Path,
         temporary: &Path,
@@ -231,7 +231,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// As [`Self::replace_content`], or when `on_progress` says to stop.
-    pub fn break_hard_link(
+    pub(crate) fn break_hard_link(
         path: &Path,
         temporary: &Path,
         on_progress: &mut dyn FnMut(u64) -> io::Result<()>,

@@ -14,13 +14,13 @@ pub(crate) const COPY: &str = "cp -PT --remove-destination";
 /// `path` as one word of a command line. Bytes that are not UTF-8 are replaced, so such a path
 /// cannot be pasted.
 #[must_use]
-pub fn path(path: &Path) -> String {
+pub(crate) fn path(path: &Path) -> String {
     String::from_utf8_lossy(&path_bytes(path)).into_owned()
 }
 
 /// Like [`path()`], but keeps bytes that are not UTF-8. Use it for a command that Aspen runs.
 #[must_use]
-pub fn path_bytes(path: &Path) -> Vec<u8> {
+pub(crate) fn path_bytes(path: &Path) -> Vec<u8> {
     let bytes = path.as_os_str().as_bytes();
     let bytes = match bytes.starts_with(b"-") {
         // A program would take it for an option.
@@ -33,7 +33,7 @@ pub fn path_bytes(path: &Path) -> Vec<u8> {
 
 /// The command that removes `paths`.
 #[must_use]
-pub fn remove(paths: &[PathBuf]) -> String {
+pub(crate) fn remove(paths: &[PathBuf]) -> String {
     let words: Vec<_> = paths.iter().map(|path| self::path(path)).collect();
     format!("rm -f {}", words.join(" "))
 }
@@ -42,7 +42,7 @@ pub fn remove(paths: &[PathBuf]) -> String {
 /// of the directory. Running it as root would be unsafe: SQLite's shell follows links, and removes
 /// any file that a forged rollback journal names.
 #[must_use]
-pub fn sqlite3(database: &Path) -> String {
+pub(crate) fn sqlite3(database: &Path) -> String {
     let command = format!("sqlite3 {}", path(database));
     let dir = open_directory(parent(database)).and_then(|dir| dir.metadata());
     match dir.map(|dir| (dir.uid(), dir.gid())) {

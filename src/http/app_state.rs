@@ -37,7 +37,7 @@ pub(crate) struct EmptyStart {
 
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
-pub enum NodePhase {
+pub(crate) enum NodePhase {
     /// The node does not serve yet. For example, it opens its storage or replays the Raft log.
     #[default]
     Starting,
@@ -85,26 +85,26 @@ impl NodePhase {
 
 /// The progress of a migration.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The name of the migration's current phase; `inspect` until the first progress report.
-    pub phase: &'static str,
+    pub(crate) phase: &'static str,
     /// The progress of the whole migration, 0 to 100.
     pub percent: u8,
     /// Estimated seconds until the end, once an estimate is possible.
-    pub seconds_left: Option<u64>,
+    pub(crate) seconds_left: Option<u64>,
     /// Bytes, keys or entries of the current phase that are done.
     pub done: u64,
     /// The total of the current phase, in the same unit.
-    pub total: u64,
+    pub(crate) total: u64,
     /// All phases of this migration, in their order.
-    pub steps: Vec<Step>,
+    pub(crate) steps: Vec<Step>,
     /// The files that the migration reads. Each of them is kept as a backup.
     pub files: Vec<KeptFile>,
 }
 
 /// A phase of a migration.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct Step {
+pub(crate) struct Step {
     /// One word, as in the node's log messages.
     pub name: &'static str,
     /// `done`, `under_way` or `to_come`
@@ -112,14 +112,14 @@ pub struct Step {
     /// Bytes, keys or entries that are done.
     pub done: u64,
     /// The total, in the same unit; 0 until it is known.
-    pub total: u64,
+    pub(crate) total: u64,
     /// How long it has taken.
     pub seconds: f64,
 }
 
 /// A file that a migration reads and keeps.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct KeptFile {
+pub(crate) struct KeptFile {
     /// Its name in the data directory.
     pub name: String,
     /// Its size.
@@ -131,7 +131,7 @@ pub struct KeptFile {
 
 /// A handle that may be cloned; all clones share the same state.
 #[derive(Clone, Default)]
-pub struct AppState(Arc<SharedAppState>);
+pub(crate) struct AppState(Arc<SharedAppState>);
 
 struct SharedAppState {
     started: Instant,
@@ -171,7 +171,7 @@ impl Default for SharedAppState {
 
 impl AppState {
     /// Changes the phase.
-    pub fn set(&self, phase: NodePhase) {
+    pub(crate) fn set(&self, phase: NodePhase) {
         self.0
             .is_serving
             .send_replace(matches!(phase, NodePhase::Serving(_)));
@@ -180,13 +180,13 @@ impl AppState {
 
     /// The phase now.
     #[must_use]
-    pub fn phase(&self) -> NodePhase {
+    pub(crate) fn phase(&self) -> NodePhase {
         self.0.phase.read().clone()
     }
 
     /// Sets the record of the migration that made the state machine, for `/status`. Only the first
     /// call has an effect.
-    pub fn set_migration(&self, record: Record) {
+    pub(crate) fn set_migration(&self, record: Record) {
         let _ = self.0.migration.set(record);
     }
 
@@ -202,7 +202,7 @@ impl AppState {
 
     /// Sets how a migration would back up its source, for `/admin/migration`. Only the first call
     /// has an effect.
-    pub fn set_backup_kind(&self, kind: BackupKind) {
+    pub(crate) fn set_backup_kind(&self, kind: BackupKind) {
         let _ = self.0.backup_kind.set(kind);
     }
 
@@ -216,7 +216,7 @@ impl AppState {
 
     /// Sets the HTTP addresses of the members, by id, for `/status` and `/admin/members`. Only the
     /// first call has an effect.
-    pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
+    pub(crate) fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         let _ = self.0.addresses.set(addresses);
     }
 
@@ -241,7 +241,7 @@ impl AppState {
     }
 
     /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.
-    pub async fn stop_requested(&self) {
+    pub(crate) async fn stop_requested(&self) {
         self.0.stop.notified().await;
     }
 

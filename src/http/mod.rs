@@ -20,16 +20,15 @@ use std::future::Future;
 
 use tokio::net::TcpListener;
 
-pub use self::access::reload_tls_and_tokens::ListenerAccess;
-pub use self::access::tls::TlsError;
+pub(crate) use self::access::reload_tls_and_tokens::ListenerAccess;
+pub(crate) use self::access::tls::TlsError;
 pub(crate) use self::app_state::EmptyStart;
-pub use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
-pub use self::listener::connection::Timeouts;
+pub(crate) use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
+pub(crate) use self::listener::connection::Timeouts;
 #[doc(hidden)]
-pub use self::messages::error::ApiError;
 #[cfg(feature = "fuzzing")]
 pub use self::messages::event_stream::watch_event;
-pub use self::messages::{input, limits};
+pub(crate) use self::messages::{input, limits};
 use self::routes::router;
 
 /// Serves until `stop` resolves, then finishes the requests under way. Clients cannot take the
@@ -37,7 +36,7 @@ use self::routes::router;
 ///
 /// # Errors
 /// When the listener fails.
-pub async fn serve(
+pub(crate) async fn serve(
     listener: TcpListener,
     app: AppState,
     access: ListenerAccess,

@@ -20,7 +20,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let encoding = Encoding::for_bom(bytes).map_or(UTF_8, |(encoding, _)| encoding);
     let (text, is_malformed) = encoding.decode_without_bom_handling(bytes);
     if is_malformed {
-        let before = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let before = text
+            .chars()
+            .take_while(|c| *c != char::REPLACEMENT_CHARACTER);
         let line = before.filter(|c| *c == '\n').count() + 1;
         return Err(NotText { line });
     }
@@ -41,7 +43,12 @@ pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
 /// Reads `file` as UTF-8 without a byte order mark. Bytes that are not valid UTF-8 pass unchanged, so
 /// that the caller can say where they are.
 pub(crate) fn as_utf8(file: impl Read) -> impl BufRead {
-    BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file))
+    BufReader::new(
+        DecodeReaderBytesBuilder::new()
+            .utf8_passthru(true)
+            .strip_bom(true)
+            .build(file),
+    )
 }
 
 /// `text` in each encoding of Unicode, with a byte order mark.

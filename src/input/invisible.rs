@@ -33,7 +33,10 @@ impl fmt::Display for Invisible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { character, place } = *self;
         let code = u32::from(character);
-        write!(f, "{place} the invisible character {character:?} (U+{code:04X})")
+        write!(
+            f,
+            "{place} the invisible character {character:?} (U+{code:04X})"
+        )
     }
 }
 

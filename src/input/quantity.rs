@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::words::{ParseError, bare, trim};
 
-
 /// A whole number.
 pub(crate) fn integer(text: &str) -> Result<u64, ParseError> {
     text.parse().or(Err(ParseError::Invalid))
@@ -32,12 +31,18 @@ pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, ParseError> {
     if split_number(text).1.is_empty() {
         return integer(text);
     }
-    if text.split(|c: char| !c.is_alphabetic()).any(|name| name == "M") {
+    if text
+        .split(|c: char| !c.is_alphabetic())
+        .any(|name| name == "M")
+    {
         return Err(ParseError::because("may mean minutes or months"));
     }
-    let total = humantime::parse_duration(&text.to_ascii_lowercase()).or(Err(ParseError::Invalid))?;
+    let total =
+        humantime::parse_duration(&text.to_ascii_lowercase()).or(Err(ParseError::Invalid))?;
     if !total.as_nanos().is_multiple_of(unit.as_nanos()) {
-        return Err(ParseError::Because(format!("is not a multiple of {unit:?}")));
+        return Err(ParseError::Because(format!(
+            "is not a multiple of {unit:?}"
+        )));
     }
     u64::try_from(total.as_nanos() / unit.as_nanos()).or(Err(ParseError::Invalid))
 }
@@ -48,7 +53,6 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     duration(bare(text), Duration::from_secs(1))
         .map_err(|parse_error| parse_error.message(&format!("{text:?}"), expected))
 }
-
 
 /// The number at the start of `text`, and what follows it.
 fn split_number(text: &str) -> (&str, &str) {

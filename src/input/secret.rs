@@ -24,8 +24,9 @@ const PLACEHOLDERS: [&str; 5] = [
 pub(crate) fn read(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE).read_to_end(&mut bytes)?;
-    let text = encoding::decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-Ok(words::trim(&text).to_owned())
+    let text = encoding::decode(&bytes)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    Ok(words::trim(&text).to_owned())
 }
 
 /// Why `text` is probably not the secret that was meant: a clause that follows "which".

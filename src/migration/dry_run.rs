@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::convert::preflight::{self, FreeSpace, Problem, Problems};
-use super::convert::{backup, fail_on_problems, survey_at};
+use super::convert::checks::{self, FreeSpace, Problem, Problems};
+use super::convert::{backup, convert_dry_at, fail_on_problems};
 use super::detect::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
 use super::detect::request::PlanCaller;
 use super::executor::ConversionFiles;
@@ -12,11 +12,11 @@ use super::history::RunInfo;
 use super::legacy::take_over_raft_log;
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 
 /// The settings of the start whose steps are checked.
 pub(crate) struct DryRun<'a> {
@@ -60,7 +60,7 @@ impl DryRun<'_> {
             {
                 None => {}
                 // The plan has better advice for a member that was set back.
-                Some(error) if error.is_set_back() => {}
+                Some(error) if error.has_lost_writes() => {}
                 Some(error @ MigrationError::Preflight(_)) if so_far.is_serving => {
                     plan.warnings.push(StartWarning::FailsWhileServing(error));
                 }
@@ -98,11 +98,7 @@ impl DryRun<'_> {
                     && so_far.log_bytes > 0
                 {
                     let backup = self.options.backup;
-                    fail_on_problems(preflight::check_replaceable(
-                        path,
-                        so_far.log_bytes,
-                        backup,
-                    )?)?;
+                    fail_on_problems(checks::check_replaceable(path, so_far.log_bytes, backup)?)?;
                 }
             }
             StartStep::Convert(source) => self.check_conversion(source, so_far)?,
@@ -122,12 +118,11 @@ impl DryRun<'_> {
         files.extra_bytes = so_far.log_bytes;
         if self.caller != PlanCaller::DryRunWhileRunning {
             let request = files.request(self.options, &info);
-            survey_at(&request, source.commit, self.control)?;
-            so_far.low_space =
-                preflight::warning_of_reserve(request.source, request.planned_writes());
+            convert_dry_at(&request, source.commit, self.control)?;
+            so_far.low_space = checks::warning_of_reserve(request.source, request.planned_writes());
             return Ok(());
         }
-        if source.target == Kind::Redb {
+        if source.target == FileKind::Redb {
             // Giving up a live migration applies its writes to redb, which rounds a row up to a power
             // of two.
             let changes = names::with_companions(&self.dir.changes_path());
@@ -135,15 +130,12 @@ impl DryRun<'_> {
         }
         let request = files.request(self.options, &info);
         let mut source = Source::peek(request.source, FileRole::StateMachine)?;
-        let (space, mut problems) = preflight::check(&source, request.planned_writes())?;
+        let (space, mut problems) = checks::check(&source, request.planned_writes())?;
         if space == FreeSpace::Tight {
-            problems.extend(preflight::check_rows(
-                &mut source,
-                request.planned_writes(),
-            )?);
+            problems.extend(checks::check_rows(&mut source, request.planned_writes())?);
         }
         fail_on_problems(problems)?;
-        so_far.low_space = preflight::warning_of_reserve(request.source, request.planned_writes());
+        so_far.low_space = checks::warning_of_reserve(request.source, request.planned_writes());
         Ok(())
     }
 

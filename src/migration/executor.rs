@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::convert::backup::{self, Backup};
-use super::convert::original_file::Original;
+use super::convert::source_file::SourceFile;
 use super::convert::{
     Conversion, Converted, Converter, IfExists, convert_with, open_source, rename_into_place,
 };
@@ -22,13 +22,13 @@ use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_
 use crate::config::rewrite::records_migration;
 use crate::config::values::Backend;
 use crate::datafile::reader::{CheckedPairs, Source};
-use crate::redb::tables::FileRole;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::redb::build::v3;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::sqlite::build;
 
 /// Maximum size of an empty state machine; in redb it takes 1.6 MB.
@@ -36,7 +36,7 @@ const EMPTY_BYTES: u64 = 4 << 20;
 
 /// What a start may open.
 #[derive(Debug)]
-pub enum Begun {
+pub enum StorageToOpen {
     /// Storage that needs no migration, or no more.
     Prepared(Box<Prepared>),
     /// A source that is to be served while it is migrated.
@@ -122,7 +122,9 @@ impl<'a> Executor<'a> {
                     create_empty(&path, *kind)
                         .map_err(|error| error.normalize(&path, EMPTY_BYTES))?;
                 }
-                StartStep::Convert(redb) if redb.target == Kind::Sqlite => self.migrate(redb)?,
+                StartStep::Convert(redb) if redb.target == FileKind::Sqlite => {
+                    self.migrate(redb)?
+                }
                 StartStep::Convert(redb) => self.upgrade_redb(redb)?,
                 StartStep::TakeOverLog => self.take_over_log()?,
                 StartStep::RetireSource(record) => {
@@ -152,7 +154,7 @@ impl<'a> Executor<'a> {
     /// The migration from redb to SQLite: back up, copy, verify, rename, rewrite the configuration.
     /// The [parent module](super) says what happens if the process is killed on the way.
     fn migrate(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
-        let files = self.conversion_files(Kind::Sqlite);
+        let files = self.conversion_files(FileKind::Sqlite);
         let request = files.request(self.options, &self.info);
         let overrides = SourceOverrides::for_commit(redb.commit);
 
@@ -179,7 +181,7 @@ impl<'a> Executor<'a> {
 
     /// Replaces a legacy redb file by a copy in the current format, for a node that stays on redb.
     fn upgrade_redb(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
-        let files = self.conversion_files(Kind::Redb);
+        let files = self.conversion_files(FileKind::Redb);
         let request = files.request(self.options, &self.info);
         let converted = convert_with(
             &request,
@@ -192,7 +194,7 @@ impl<'a> Executor<'a> {
     }
 
     /// The files of a conversion to `target`, and the space that the log and the catch-up need besides.
-    fn conversion_files(&self, target: Kind) -> ConversionFiles {
+    fn conversion_files(&self, target: FileKind) -> ConversionFiles {
         let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), target);
         if self.is_serving {
             durable::test_pause_point("convert", &self.dir.redb());
@@ -230,7 +232,7 @@ impl<'a> Executor<'a> {
     fn retire_source(
         &self,
         _source: Source,
-        original: Arc<Original>,
+        original: Arc<SourceFile>,
         backup: Option<Backup>,
         record: &mut Record,
     ) -> Result<(), MigrationError> {
@@ -308,10 +310,10 @@ impl<'a> Executor<'a> {
     }
 
     /// The result of the steps before a node serves, in either mode.
-    pub(crate) fn into_storage_to_open(mut self) -> Begun {
+    pub(crate) fn into_storage_to_open(mut self) -> StorageToOpen {
         match self.source.take() {
-            Some(source) => Begun::Live(source.into()),
-            None => Begun::Prepared(self.into_prepared().into()),
+            Some(source) => StorageToOpen::Live(source.into()),
+            None => StorageToOpen::Prepared(self.into_prepared().into()),
         }
     }
 
@@ -334,14 +336,14 @@ impl<'a> Executor<'a> {
 pub(super) struct ConversionFiles {
     source: PathBuf,
     target: PathBuf,
-    target_kind: Kind,
+    target_kind: FileKind,
     /// The source, and a log that is replaced in the same start.
     pub(super) to_retire: Vec<PathBuf>,
     pub(super) extra_bytes: u64,
 }
 
 impl ConversionFiles {
-    pub(super) fn new(dir: &DataDir, source: &Path, target_kind: Kind) -> Self {
+    pub(super) fn new(dir: &DataDir, source: &Path, target_kind: FileKind) -> Self {
         Self {
             source: source.to_owned(),
             target: state_machine_path(dir, target_kind),
@@ -369,18 +371,18 @@ impl ConversionFiles {
     }
 }
 
-fn state_machine_path(dir: &DataDir, kind: Kind) -> PathBuf {
+fn state_machine_path(dir: &DataDir, kind: FileKind) -> PathBuf {
     match kind {
-        Kind::Sqlite => dir.sqlite(),
+        FileKind::Sqlite => dir.sqlite(),
         _ => dir.redb(),
     }
 }
 
 /// Creates an empty state machine.
-fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
+fn create_empty(path: &Path, kind: FileKind) -> Result<(), MigrationError> {
     let temporary = TemporaryFile::create(path)?;
     match kind {
-        Kind::Sqlite => build::create_empty(&temporary.path)?,
+        FileKind::Sqlite => build::create_empty(&temporary.path)?,
         _ => v3::create_empty(&temporary.path, &temporary.file)?,
     }
     durable::fsync(&temporary.file, &temporary.path)?;
@@ -412,7 +414,7 @@ mod tests {
         let options = MigrationOptions::new("a test");
         let control = Control::new(&Silent);
         let mut executor = Executor::new(&dir, &options, &control);
-        let files = ConversionFiles::new(&dir, &dir.redb(), Kind::Sqlite);
+        let files = ConversionFiles::new(&dir, &dir.redb(), FileKind::Sqlite);
         let request = Conversion {
             backup: None,
             ..files.request(&options, &executor.info)

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::convert::backup::{self, Backup, retention};
-use super::convert::original_file::Original;
+use super::convert::source_file::SourceFile;
 use super::history::{self, Record};
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions};
@@ -40,7 +40,7 @@ pub(super) fn resume_retiring(
     let redb = dir.redb();
     let (file, identity) = identify(&redb)?;
     lock_shared(&redb, &file)?;
-    let original = Original::new(&redb, Ok(file), &identity)?;
+    let original = SourceFile::new(&redb, Ok(file), &identity)?;
     original.require_unchanged()?;
     if original.fingerprint() != record.source_fingerprint {
         // The file is no longer the one from which the published copy was made.
@@ -191,8 +191,12 @@ fn update_record(database: &Path, record: &Record, control: &Control<'_>) {
         .map_err(MigrationError::from)
         .and_then(|connection| {
             let path = database.to_owned();
-            sqlite::migration_record::update(&connection, &record.id, record)
-                .map_err(|source| MigrationError::Record { path, source: source.into() })
+            sqlite::migration_record::update(&connection, &record.id, record).map_err(|source| {
+                MigrationError::Record {
+                    path,
+                    source: source.into(),
+                }
+            })
         });
     if let Err(error) = updated {
         control

@@ -8,7 +8,7 @@ use nix::libc::F_WRLCK;
 
 use super::MigrationError;
 use super::convert::backup;
-use super::convert::preflight::RESERVE_BYTES;
+use super::convert::checks::RESERVE_BYTES;
 use super::progress::{Control, MigrationEvent};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, lock, names};

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::DataDir;
 use crate::model::raft_metadata::LogId;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
 /// than the longest line.
@@ -134,22 +134,19 @@ impl RunInfo {
 }
 
 /// The backend's name in a record.
-pub(super) fn backend_name(kind: Kind) -> &'static str {
+pub(super) fn backend_name(kind: FileKind) -> &'static str {
     match kind {
-        Kind::Sqlite => "sqlite",
+        FileKind::Sqlite => "sqlite",
         _ => "redb",
     }
 }
-
-
-
 
 /// Appends the record to the history, unless the last `HISTORY_TAIL_BYTES` of the history hold it
 /// already. Returns whether the record was appended.
 ///
 /// # Errors
 /// When the history cannot be read or written.
-pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError> {
+pub(crate) fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError> {
     let read_error = |source| HistoryError::Read {
         path: history.to_owned(),
         source,
@@ -197,7 +194,7 @@ pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
         .filter_map(|line| serde_json::from_str::<Record>(line).ok());
     durable::exists(&dir.legacy_metadata())
         || durable::exists(&dir.redb())
-        || records.any(|record| record.from == backend_name(Kind::Redb))
+        || records.any(|record| record.from == backend_name(FileKind::Redb))
 }
 
 fn is_in(lines: &str, record: &Record) -> bool {

@@ -13,7 +13,8 @@ use std::path::Path;
 use super::detect::messages::as_migration_error;
 use super::detect::plan::{RedbToConvert, StartStep};
 use super::executor::Executor;
-pub use super::executor::{Begun, LiveSource};
+pub(crate) use super::executor::LiveSource;
+pub use super::executor::StorageToOpen;
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions, Prepared, detect};
 use crate::config::values::MigrationMode;
@@ -33,7 +34,7 @@ pub fn begin(
     options: &MigrationOptions,
     log_keep: u64,
     control: &Control<'_>,
-) -> Result<Begun, MigrationError> {
+) -> Result<StorageToOpen, MigrationError> {
     let plan = super::plan_without_node(locked.dir(), options, MigrationMode::Live, control)?;
     let mut executor = Executor::new(locked.dir(), options, control);
     executor.log_keep = log_keep;

@@ -28,18 +28,17 @@
 //!
 //! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
 
-pub mod convert;
+pub(crate) mod convert;
 pub(crate) mod dry_run;
 pub(crate) mod executor;
-pub mod history;
-pub mod legacy;
-pub mod live;
+pub(crate) mod history;
+pub(crate) mod legacy;
+pub(crate) mod live;
 pub(crate) mod live_state;
-pub mod progress;
+pub(crate) mod progress;
 
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod cli;
-pub mod detect;
+pub(crate) mod cli;
+pub(crate) mod detect;
 mod error;
 mod finish;
 mod hard_links;
@@ -56,13 +55,13 @@ use self::history::Record;
 use self::legacy::take_over_raft_log;
 use self::progress::{Control, MigrationEvent};
 use crate::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{Source, identify};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
+use crate::redb::tables::FileRole;
 
-pub use self::error::{MigrationError, Refused};
+pub use self::error::MigrationError;
 
 /// The options of a start.
 #[derive(Clone, Debug)]
@@ -194,7 +193,7 @@ fn plan_without_node(
 ///
 /// # Errors
 /// When the log is in use, unreadable or corrupt, or `control` says to stop.
-pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationError> {
+pub(crate) fn dry_run_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationError> {
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }

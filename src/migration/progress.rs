@@ -228,7 +228,7 @@ pub enum MigrationEvent<'a> {
 /// memory. The source has passed its integrity check before that event. So if the sorted rows are
 /// wrong, they were corrupted during sorting.
 #[must_use]
-pub fn suggests_a_fault(reason: &Unsortable) -> bool {
+pub(crate) fn suggests_a_fault(reason: &Unsortable) -> bool {
     match reason {
         Unsortable::Different | Unsortable::OutOfOrder => true,
         Unsortable::Io(error) => {

@@ -83,7 +83,7 @@ impl SubAssign for RowSum {
     }
 }
 
-/// What a [`Checksum`] is the sum of.
+/// What a [`RowChecksum`] is the sum of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage {
     /// Only the changes since the file had no checksum. A scrub adds the rest.
@@ -96,13 +96,13 @@ pub(crate) enum Coverage {
 
 /// The checksum of a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Checksum {
+pub(crate) struct RowChecksum {
     pub(crate) position: Option<LogId>,
     pub(crate) sum: RowSum,
     pub(crate) coverage: Coverage,
 }
 
-impl Checksum {
+impl RowChecksum {
     pub(crate) fn whole(position: Option<LogId>, sum: RowSum) -> Self {
         let coverage = Coverage::Whole;
         Self {
@@ -190,10 +190,10 @@ mod tests {
     #[test]
     fn a_record_counts_at_its_position_and_no_flipped_bit_passes_for_a_stale_record() {
         let at = |term, index| Some(LogId::of(term, 1, index));
-        let stored = Checksum::whole(at(3, 7), RowSum::pair("key", "value"));
+        let stored = RowChecksum::whole(at(3, 7), RowSum::pair("key", "value"));
         let record = stored.encode();
-        let coverage = |record: &[u8], position| Checksum::of(Some(record), position).coverage;
-        assert_eq!(Checksum::of(Some(&record), at(3, 7)), stored);
+        let coverage = |record: &[u8], position| RowChecksum::of(Some(record), position).coverage;
+        assert_eq!(RowChecksum::of(Some(&record), at(3, 7)), stored);
         assert_eq!(coverage(&record, at(3, 8)), Coverage::Changes);
         assert_eq!(coverage(&record, at(4, 2)), Coverage::Changes);
         assert_eq!(coverage(&record, at(3, 6)), Coverage::Broken);

@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::raft_metadata::{self, LogId, Membership, RecordError};
 
 /// Key of the vote in the log's metadata table: a [`Vote`].
-pub const VOTE: &str = "vote";
+pub(crate) const VOTE: &str = "vote";
 /// Key of the last committed position in the log's metadata table: a [`LogId`].
-pub const COMMITTED: &str = "committed";
+pub(crate) const COMMITTED: &str = "committed";
 /// Key of the last purged position in the log's metadata table: a [`LogId`].
-pub const LAST_PURGED: &str = "last_purged_log_id";
+pub(crate) const LAST_PURGED: &str = "last_purged_log_id";
 /// Key of the mark in the Raft log's metadata table. The mark identifies the Raft log's write-ahead
 /// log, which may have entries that `raft-log.redb` lacks. After a clean close there is no mark.
-pub const WAL_MARK: &str = "aspen_journal";
+pub(crate) const WAL_MARK: &str = "aspen_journal";
 /// Key of the id of the last write-ahead log that was flushed completely. If that file is left over
 /// beside a closed Raft log, the id shows that the file is no longer needed.
-pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
+pub(crate) const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
 /// The candidate that this node voted for, or the leader that it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Vote {
     /// The candidate or leader.
     pub node_id: u64,
     /// Whether a majority has granted the vote, so that `node_id` is the leader.
-    pub committed: bool,
+    pub(crate) committed: bool,
 }
 
 /// One entry of the log.
@@ -345,7 +345,7 @@ pub struct UnmetCondition {
     /// What the key holds; `None` if it does not exist, or if `is_large`.
     pub current: Option<String>,
     /// Whether the value has more than [`MAX_CONFLICT_VALUE_BYTES`].
-    pub is_large: bool,
+    pub(crate) is_large: bool,
 }
 
 impl UnmetCondition {
@@ -365,12 +365,12 @@ impl UnmetCondition {
 /// again after a crash: with values of 8 MiB, their outcomes would not fit into memory. Also, the
 /// record of an idempotent write keeps this value, and the total size of the records is limited: a
 /// few long values would evict thousands of other records.
-pub const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
+pub(crate) const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
 
 impl Outcome {
     /// The outcome of a compare-and-set that failed because the key holds `current`.
     #[must_use]
-    pub fn of_conflict(current: Option<String>) -> Self {
+    pub(crate) fn of_conflict(current: Option<String>) -> Self {
         match current {
             Some(value) if value.len() > MAX_CONFLICT_VALUE_BYTES => Self::LargeConflict,
             current => Self::Conflict { current },

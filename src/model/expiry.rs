@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use super::digest::{Digester, RowsDigest};
 
 /// The index of the entry that wrote a key, and the key's ttl in seconds.
-pub type Expiry = (u64, u32);
+pub(crate) type Expiry = (u64, u32);
 
 /// All keys with a ttl. Every node has a timer for each, so they fit into memory.
-pub type Expiries = BTreeMap<String, Expiry>;
+pub(crate) type Expiries = BTreeMap<String, Expiry>;
 
 /// `None` if no key has a ttl: what is compared or stored is then as in releases without expiry.
 pub(crate) fn digest(expiries: &Expiries) -> Option<RowsDigest> {

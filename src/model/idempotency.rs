@@ -22,7 +22,7 @@ use super::raft_metadata::{self, RecordError};
 /// retry usually finds its record. With usual keys, the records take about 40 MB in a file and 60 MB
 /// in memory.
 #[cfg(not(test))]
-pub const MAX_RECORDS: u64 = 1 << 18;
+pub(crate) const MAX_RECORDS: u64 = 1 << 18;
 /// Small enough for a test to reach.
 #[cfg(test)]
 pub const MAX_RECORDS: u64 = 24;
@@ -30,7 +30,7 @@ pub const MAX_RECORDS: u64 = 24;
 /// Maximum total bytes of all records except the oldest one. This bounds memory and snapshots even
 /// if all records are conflicts with the longest values: 15,000 of these fit.
 #[cfg(not(test))]
-pub const MAX_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_BYTES: u64 = 64 << 20;
 /// Small enough for a test to reach.
 #[cfg(test)]
 pub const MAX_BYTES: u64 = 40 << 10;
@@ -74,7 +74,7 @@ pub(crate) fn concurrent_writes() -> u64 {
 
 /// What a state machine remembers of one idempotency key, and of the writes after one index.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Recollection {
+pub(crate) struct Recollection {
     /// The last applied entry.
     pub(crate) applied: u64,
     /// The key's record, and the index of its entry.
@@ -107,9 +107,9 @@ pub struct IdempotencyRecord {
     /// Identifies the request; see [`Idempotent`](super::entry::Idempotent).
     pub fingerprint: u128,
     /// How many idempotent writes there have been, this one included.
-    pub total_count: u64,
+    pub(crate) total_count: u64,
     /// Total bytes of the records of these writes.
-    pub total_bytes: u64,
+    pub(crate) total_bytes: u64,
     /// The outcome of the write.
     pub result: RecordedOutcome,
 }
@@ -216,7 +216,7 @@ impl From<&Outcome> for RecordedOutcome {
 
 /// Adds the record of one idempotent write to `digester`. `index` is the index of its entry, and
 /// records must be added in that order.
-pub fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
+pub(crate) fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
     digester.row(key.as_bytes(), &[&index.to_le_bytes(), record].concat());
 }
 

@@ -23,7 +23,7 @@ pub const MAX_VALUE_BYTES: usize = 8 << 20;
 pub const MAX_BATCH_KEYS: usize = 1024;
 /// Maximum bytes of all keys and values of a batch. A batch is one log entry, like a single write,
 /// so it has the same limit: the longest key plus the largest value.
-pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
+pub(crate) const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// The longest ttl in seconds: ten years. A timestamp that is given by mistake is larger.
@@ -32,7 +32,7 @@ pub(crate) const MAX_TTL: u32 = 3650 * 86_400;
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
 /// of this size, so a write-ahead log this large means that something blocks them. The limit is
 /// 100 MB (decimal, as in disk sizes), not 100 MiB.
-pub const LARGE_WAL_BYTES: u64 = 100_000_000;
+pub(crate) const LARGE_WAL_BYTES: u64 = 100_000_000;
 
 /// Why a write may not enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +79,7 @@ pub enum InvalidWrite {
 ///
 /// # Errors
 /// When it is over its limit, empty, or holds U+0000.
-pub fn check_key(key: &str) -> Result<(), InvalidWrite> {
+pub(crate) fn check_key(key: &str) -> Result<(), InvalidWrite> {
     check_key_length(key)?;
     match key {
         "" => Err(InvalidWrite::EmptyKey),
@@ -99,7 +99,7 @@ fn check_key_length(key: &str) -> Result<(), InvalidWrite> {
 ///
 /// # Errors
 /// When it is over its limit.
-pub fn check_value(value: &str) -> Result<(), InvalidWrite> {
+pub(crate) fn check_value(value: &str) -> Result<(), InvalidWrite> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(InvalidWrite::LargeValue(value.len()));
     }
@@ -119,7 +119,7 @@ pub fn check_pair(key: &str, value: &str) -> Result<(), InvalidWrite> {
 ///
 /// # Errors
 /// When it may not enter the log.
-pub fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
+pub(crate) fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
     check_change(change, |never| match *never {})
 }
 
@@ -127,7 +127,7 @@ pub fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
 ///
 /// # Errors
 /// When it may not enter the log.
-pub fn check_request(request: &Request) -> Result<(), InvalidWrite> {
+pub(crate) fn check_request(request: &Request) -> Result<(), InvalidWrite> {
     check_change(request, |idempotent| {
         if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&idempotent.key.len()) {
             return Err(InvalidWrite::IdempotencyKey);

@@ -16,14 +16,14 @@ use super::compatibility;
 /// Key of the last applied log id in the metadata tables of both backends.
 pub const LAST_APPLIED: &str = "last_applied_log";
 /// Key of the last membership in the metadata tables of both backends.
-pub const LAST_MEMBERSHIP: &str = "last_membership";
+pub(crate) const LAST_MEMBERSHIP: &str = "last_membership";
 
 /// Key of the cluster's id in the metadata tables of both backends. The value is text, and exists
 /// once the cluster has agreed on its id. Legacy nodes do not write this key, and ignore it.
-pub const CLUSTER: &str = "aspen_cluster";
+pub(crate) const CLUSTER: &str = "aspen_cluster";
 
 /// Key of the cluster's feature level in the metadata tables of both backends, once it was raised.
-pub const FEATURE_LEVEL: &str = "aspen_feature_level";
+pub(crate) const FEATURE_LEVEL: &str = "aspen_feature_level";
 
 /// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. It
 /// travels with every copy, and tells each member that the entries up to it lead to other rows.
@@ -38,19 +38,19 @@ const OVERHEAD_BYTES: usize = 64;
 /// Adds up the memory that the records of a metadata table take while they are read. The total is
 /// limited, because the file may come from an untrusted source.
 #[derive(Debug, Default)]
-pub struct MetadataSize(usize);
+pub(crate) struct MetadataSize(usize);
 
 /// There is more metadata than any node writes.
 #[derive(Debug, thiserror::Error)]
 #[error("its metadata has more than {MAX_METADATA_BYTES} bytes; a node never writes that much")]
-pub struct TooMuchMetadata;
+pub(crate) struct TooMuchMetadata;
 
 impl MetadataSize {
     /// Adds a record. `bytes` is the length of its key and its value together.
     ///
     /// # Errors
     /// When all records together have too many bytes.
-    pub fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
+    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
         self.0 = self.0.saturating_add(bytes).saturating_add(OVERHEAD_BYTES);
         match self.0 > MAX_METADATA_BYTES {
             true => Err(TooMuchMetadata),
@@ -117,7 +117,7 @@ pub struct StoredMembership {
 pub enum RecordError {
     /// Its bytes do not decode, or something follows them.
     #[error("the record {name:?} ({bytes} bytes) cannot be decoded; the data is corrupt")]
-    Damaged {
+    Corrupt {
         /// Its key, or its kind.
         name: &'static str,
         /// Its length.
@@ -166,10 +166,10 @@ pub fn membership(bytes: &[u8]) -> Result<StoredMembership, RecordError> {
 ///
 /// # Errors
 /// When the bytes are not text.
-pub fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
+pub(crate) fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
     std::str::from_utf8(bytes)
         .map(str::to_owned)
-        .map_err(|error| RecordError::Damaged {
+        .map_err(|error| RecordError::Corrupt {
             name: CLUSTER,
             bytes: bytes.len(),
             source: Box::new(bincode::ErrorKind::InvalidUtf8Encoding(error)),
@@ -180,7 +180,7 @@ pub fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
 ///
 /// # Errors
 /// When the bytes are not exactly one such record, or this release does not read that level.
-pub fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
+pub(crate) fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
     let (found, known) = (
         decode(FEATURE_LEVEL, bytes)?,
         compatibility::feature_level(),
@@ -195,7 +195,7 @@ pub fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
 ///
 /// # Errors
 /// As for [`encode_last_applied`].
-pub fn encode_feature_level(level: u32) -> Result<Vec<u8>, RecordError> {
+pub(crate) fn encode_feature_level(level: u32) -> Result<Vec<u8>, RecordError> {
     encode(FEATURE_LEVEL, &level)
 }
 
@@ -219,7 +219,7 @@ pub fn encode_membership(membership: &StoredMembership) -> Result<Vec<u8>, Recor
 ///
 /// # Errors
 /// When the bytes are not exactly one position.
-pub fn position(name: &'static str, bytes: &[u8]) -> Result<LogId, RecordError> {
+pub(crate) fn position(name: &'static str, bytes: &[u8]) -> Result<LogId, RecordError> {
     decode(name, bytes)
 }
 
@@ -253,7 +253,7 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
         .with_fixint_encoding()
         .reject_trailing_bytes()
         .deserialize(bytes)
-        .map_err(|source| RecordError::Damaged {
+        .map_err(|source| RecordError::Corrupt {
             name,
             bytes: bytes.len(),
             source,

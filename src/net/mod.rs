@@ -2,6 +2,6 @@
 //! and which user has opened it.
 //! It uses `os`, `fs` and `input`.
 
-pub mod certificate;
-pub mod lingering_close;
+pub(crate) mod certificate;
+pub(crate) mod lingering_close;
 pub(crate) mod local_peer;

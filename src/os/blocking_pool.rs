@@ -226,7 +226,7 @@ fn is_current_thread_runtime(runtime: &Handle) -> bool {
 /// Drops its value on a thread that may block. Closing an unlinked file frees its blocks, which
 /// takes 0.3 s per gigabyte: the event loop would serve no requests meanwhile.
 #[derive(Debug)]
-pub struct DropInBackground<T: Send + 'static>(Option<T>);
+pub(crate) struct DropInBackground<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> DropInBackground<T> {
     pub(crate) fn new(value: T) -> Self {

@@ -20,7 +20,7 @@ thread_local! {
 }
 
 /// Passes each panic outside [`contained`] to `report`, instead of printing it on standard error.
-pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
+pub(crate) fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
     set_hook(Box::new(move |info| {
         if !CONTAINED.get() {
             report(info);
@@ -34,7 +34,7 @@ pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) 
 ///
 /// # Errors
 /// When `work` panicked.
-pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static INSTALL_HOOK: Once = Once::new();
     INSTALL_HOOK.call_once(|| report_with(take_hook()));
     let was_contained = CONTAINED.replace(true);

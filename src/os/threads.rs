@@ -19,7 +19,7 @@ use super::throttle::Throttle;
 
 /// How long work may take to end by itself after a stop request. The documentation promises an exit
 /// within 2 s, and this leaves 200 ms for the exit itself.
-pub const STOP_WITHIN: Duration = Duration::from_millis(1_800);
+pub(crate) const STOP_WITHIN: Duration = Duration::from_millis(1_800);
 
 /// A thread cannot be started.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ impl From<NoThread> for io::Error {
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub fn start<T: Send + 'static>(
+pub(crate) fn start<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, NoThread> {
@@ -58,7 +58,7 @@ pub fn start<T: Send + 'static>(
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub fn start_for_signals(
+pub(crate) fn start_for_signals(
     name: &'static str,
     work: impl FnOnce() + Send + 'static,
 ) -> Result<(), NoThread> {
@@ -103,7 +103,7 @@ fn without_signals<T>(work: impl FnOnce() -> T) -> T {
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub fn start_in<'scope, T: Send + 'scope>(
+pub(crate) fn start_in<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'scope,
@@ -123,7 +123,7 @@ pub fn start_in<'scope, T: Send + 'scope>(
 ///
 /// # Errors
 /// When the system cannot start that many threads.
-pub fn require(count: usize) -> Result<(), NoThread> {
+pub(crate) fn require(count: usize) -> Result<(), NoThread> {
     std::thread::scope(|scope| {
         let started: Vec<_> = (0..count)
             .map(|_| start_in(scope, "try", std::thread::park))
@@ -138,7 +138,7 @@ pub fn require(count: usize) -> Result<(), NoThread> {
 /// Gives the process [`STOP_WITHIN`] to end by itself, then ends it with `exit`,
 /// unless `keep_running` was set meanwhile. Only for work that may be killed at any
 /// moment.
-pub fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
+pub(crate) fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
     std::thread::sleep(stop_within());
     if !keep_running.load(Ordering::Relaxed) {
         std::process::exit(exit.code().into());
@@ -160,14 +160,14 @@ pub(crate) fn stop_within() -> Duration {
 
 /// Ends the process at once. It skips the exit handlers, because they could wait for a thread that
 /// hangs. The caller must flush its messages first.
-pub fn end_process(exit: Exit) -> ! {
+pub(crate) fn end_process(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only a number, and does not return.
     unsafe { libc::_exit(exit.code().into()) }
 }
 
 /// Sets a flag when it is dropped, also during a panic.
 #[derive(Debug)]
-pub struct SetOnDrop<'a>(pub &'a AtomicBool);
+pub(crate) struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

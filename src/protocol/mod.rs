@@ -4,6 +4,6 @@
 pub(crate) mod advice;
 pub(crate) mod api;
 pub(crate) mod member_settings;
-pub mod peer;
+pub(crate) mod peer;
 pub(crate) mod report;
-pub mod write_result;
+pub(crate) mod write_result;

@@ -31,7 +31,7 @@ impl Process {
     /// A short form of the session.
     #[must_use]
     #[allow(clippy::cast_possible_truncation)] // the low 64 bits are random, too
-    pub fn short_session(&self) -> u64 {
+    pub(crate) fn short_session(&self) -> u64 {
         self.session as u64
     }
 }
@@ -144,28 +144,28 @@ pub struct MigrationProgress {
     pub percent: u8,
     /// Estimated seconds until the end, once an estimate is possible.
     #[serde(default)]
-    pub seconds_left: Option<u64>,
+    pub(crate) seconds_left: Option<u64>,
 }
 
 /// A request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidacy {
+pub(crate) struct Candidacy {
     /// The vote that the candidate asks for.
     pub vote: Vote,
     /// Its last entry.
-    pub last_log_id: Option<LogId>,
+    pub(crate) last_log_id: Option<LogId>,
     /// Whether the leader has asked it to take over.
-    pub transfer: bool,
+    pub(crate) transfer: bool,
 }
 
 /// A request with one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Call {
-    /// Asks for a vote; answered by [`Answer::Voted`].
+pub(crate) enum Call {
+    /// Asks for a vote; answered by [`PeerResponse::Voted`].
     Vote(Candidacy),
-    /// Asks whether the receiver would grant a vote; answered by [`Answer::Voted`].
+    /// Asks whether the receiver would grant a vote; answered by [`PeerResponse::Voted`].
     PreVote(Candidacy),
-    /// Transfers leadership; answered by [`Answer::Transferred`].
+    /// Transfers leadership; answered by [`PeerResponse::Transferred`].
     Transfer {
         /// The current leader.
         from: Vote,
@@ -174,29 +174,29 @@ pub enum Call {
         /// The entry that the next leader must have.
         last_log_id: Option<LogId>,
     },
-    /// Writes that a node forwards to the leader; answered by [`Answer::Written`].
+    /// Writes that a node forwards to the leader; answered by [`PeerResponse::Written`].
     Write(Vec<Request>),
     /// Asks the leader which entry must be applied before a read; answered by
-    /// [`Answer::ReadIndex`]. Nodes send [`Call::ReadIndexWithVote`] instead, but the numbers of the
+    /// [`PeerResponse::ReadIndex`]. Nodes send [`Call::ReadIndexWithVote`] instead, but the numbers of the
     /// later variants depend on this one.
     ReadIndex,
-    /// An operator's command for the leader; answered by [`Answer::Commanded`].
+    /// An operator's command for the leader; answered by [`PeerResponse::Commanded`].
     Command(Command),
     /// As [`Call::ReadIndex`], but the leader may rely on its lease instead of asking a majority.
     LeaseRead,
     /// Asks whether the receiver's disk accepts writes, and whether the receiver could lead;
-    /// answered by [`Answer::Disk`].
+    /// answered by [`PeerResponse::Disk`].
     Disk,
     /// Asks for the digests of the receiver's data as of the entry with this index; answered by
-    /// [`Answer::Digests`]. The sender repeats the call while the receiver still computes them.
+    /// [`PeerResponse::Digests`]. The sender repeats the call while the receiver still computes them.
     DigestsAt(u64),
-    /// The result of comparing the members' data; answered by [`Answer::Noted`].
+    /// The result of comparing the members' data; answered by [`PeerResponse::Noted`].
     Compared(Comparison),
-    /// Asks for the receiver's condition; answered by [`Answer::Condition`].
+    /// Asks for the receiver's condition; answered by [`PeerResponse::Condition`].
     Condition,
     /// As [`Call::ReadIndex`], with the sender's last vote.
     ReadIndexWithVote(Option<Vote>),
-    /// Asks for the receiver's last vote; answered by [`Answer::LastVote`].
+    /// Asks for the receiver's last vote; answered by [`PeerResponse::LastVote`].
     LastVote,
     /// As [`Call::Write`]. An idempotent write may have an index that was committed before its first
     /// copy was sent. From protocol 5 on.
@@ -205,7 +205,7 @@ pub enum Call {
 
 /// A node's report on itself, for an operator who queries another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberCondition {
+pub(crate) struct MemberCondition {
     /// Its release.
     pub version: String,
     /// Its backend.
@@ -213,23 +213,23 @@ pub struct MemberCondition {
     /// The last entry that it has applied.
     pub applied: Option<u64>,
     /// Bytes that are free on its disk, for users other than root.
-    pub free_bytes: Option<u64>,
+    pub(crate) free_bytes: Option<u64>,
     /// When `aspenctl backup` last reported a verified backup of it, in seconds since 1970.
-    pub last_backup: Option<u64>,
+    pub(crate) last_backup: Option<u64>,
 }
 
 /// The result of comparing the members' data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Comparison {
+pub(crate) struct Comparison {
     /// Index of the entry after which the data was compared.
     pub at: u64,
     /// The members that were compared; those in one group hold the same data.
-    pub groups: Vec<Vec<u64>>,
+    pub(crate) groups: Vec<Vec<u64>>,
 }
 
 /// The digests of a node's data at an entry, or why there are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DigestReply {
+pub(crate) enum DigestReply {
     /// The node is still reading its data.
     Reading,
     /// The node has already applied later entries, does not reach that entry, or cannot read its
@@ -242,7 +242,7 @@ pub enum DigestReply {
 
 /// What an operator wants the leader to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     /// Transfer leadership to the voter with this id. With `None`, the leader chooses among the
     /// other available voters the one with the most entries.
     Lead(Option<u64>),
@@ -267,7 +267,7 @@ pub enum Command {
 
 /// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub(crate) enum PeerResponse {
     /// The result of a request for a vote.
     Voted {
         /// The vote that is in effect now.
@@ -285,7 +285,7 @@ pub enum Answer {
     /// leader, or could not verify with a majority that it still is.
     ReadIndex(Option<LogId>),
     /// The result of an operator's command.
-    Commanded(Result<CommandOutcome, Refusal>),
+    Commanded(Result<CommandOutcome, CommandRefusal>),
     /// Refuses the call: the caller is not a member, according to the membership at this log index.
     NoMember(u64),
     /// The state of the answering node's disk. A node that is about to stop sets neither flag.
@@ -307,7 +307,7 @@ pub enum Answer {
 
 /// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CommandOutcome {
+pub(crate) enum CommandOutcome {
     /// The current leader and its term.
     Leadership {
         /// Its id.
@@ -330,24 +330,24 @@ pub enum CommandOutcome {
 
 /// A member, as the leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberState {
+pub(crate) struct MemberState {
     /// Its id.
     pub id: u64,
     /// Where its peers reach it.
     pub address: String,
     /// Whether it votes.
-    pub voter: bool,
+    pub(crate) voter: bool,
     /// How many entries of the leader's log it does not have yet. `None` if the leader does not
     /// know, or if the list does not come from the leader.
     pub lag: Option<u64>,
     /// Milliseconds since the leader last received a response from it; 0 for the leader itself.
     /// `None` if it has not answered yet, or if the list does not come from the leader.
-    pub last_heard_ms: Option<u64>,
+    pub(crate) last_heard_ms: Option<u64>,
 }
 
 /// Why a command was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub(crate) enum CommandRefusal {
     /// Nothing was done: the answering node is not the leader.
     NotLeader,
     /// Nothing was done: there is no such member.
@@ -362,7 +362,7 @@ pub enum Refusal {
 
 /// The result of a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Transferred {
+pub(crate) enum Transferred {
     /// It is under way.
     Accepted,
     /// The vote has changed in the meantime.
@@ -374,20 +374,20 @@ pub enum Transferred {
 
 /// A message from the leader in a stream of them; each is answered by an [`Appended`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Append {
+pub(crate) struct Append {
     /// The leader.
     pub vote: Vote,
     /// The entry before the first of `entries`.
-    pub prev: Option<LogId>,
+    pub(crate) prev: Option<LogId>,
     /// The last entry that a majority has.
-    pub committed: Option<LogId>,
+    pub(crate) committed: Option<LogId>,
     /// The entries to append; empty in a heartbeat.
     pub entries: Vec<Entry>,
 }
 
 /// The response to an [`Append`]. Every variant except the first ends the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Appended {
+pub(crate) enum Appended {
     /// All entries up to this one are durable.
     Upto(Option<LogId>),
     /// The follower's log does not have this entry, the `prev` of the [`Append`].
@@ -398,7 +398,7 @@ pub enum Appended {
 
 /// The first message of a snapshot; its bytes follow, from the offset in the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotHead {
+pub(crate) struct SnapshotHead {
     /// The leader.
     pub vote: Vote,
     /// The last entry that the snapshot includes.
@@ -418,7 +418,7 @@ pub struct SnapshotHead {
 /// The responses of the receiver of a snapshot: first the offset to begin at, and at the end its
 /// vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotAnswer {
+pub(crate) enum SnapshotResponse {
     /// Send the bytes from this offset on.
     From(u64),
     /// The transfer is over: the snapshot is installed, is not needed, or came from a former
@@ -431,7 +431,7 @@ pub enum SnapshotAnswer {
 ///
 /// # Errors
 /// Never in practice, though bincode's functions can fail.
-pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
+pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
     raft_metadata::encode("message", message)
 }
 
@@ -439,7 +439,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
 ///
 /// # Errors
 /// When the bytes are not exactly one such message.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RecordError> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RecordError> {
     raft_metadata::decode("message from a peer", bytes)
 }
 

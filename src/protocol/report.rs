@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a disk has room for. Ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Room {
+pub(crate) enum SpaceLevel {
     /// Nothing. A node that is about to stop reports this, too.
     Nothing,
     /// Less than the reserve is free.
@@ -21,7 +21,7 @@ pub(crate) enum Room {
 /// How a member's Raft log stores entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogProgress {
-    pub(crate) room: Room,
+    pub(crate) room: SpaceLevel,
     /// How long its current operation has taken so far.
     pub(crate) waited: Duration,
     /// The longest recent sync, the current one included.
@@ -54,7 +54,7 @@ mod tests {
     fn a_report_keeps_its_bytes() {
         let report = Report {
             log: LogProgress {
-                room: Room::Ample,
+                room: SpaceLevel::Ample,
                 waited: Duration::new(1, 2),
                 sync_time: Duration::new(3, 4),
             },

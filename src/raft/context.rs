@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::disk::apply_blocked::ApplyCondition;
 use super::disk::write_gate::WriteGate;
 use super::network::Peers;
 use super::storage::purge_floor::PurgeFloor;
@@ -15,19 +14,20 @@ use super::storage::state_machine::Raft;
 use super::ttl::timers::ExpiryTimers;
 use super::watch::history::WatchHistory;
 use crate::protocol::report::Report;
+use crate::raft::shared_state::SharedState;
 use crate::raft_log::Log;
 use crate::store::StateMachine;
-use crate::store::disk_reserve::Space;
+use crate::store::disk_reserve::SpaceAccount;
 
 /// The handles that most parts of a running node need; cheap to clone.
 #[derive(Clone)]
-pub(super) struct Context {
+pub(crate) struct Context {
     /// This node.
     pub(super) id: u64,
     pub(super) log: Log,
     pub(super) state_machine: Arc<StateMachine>,
-    pub(super) condition: Arc<ApplyCondition>,
-    pub(super) space: Arc<Space>,
+    pub(super) shared: Arc<SharedState>,
+    pub(super) space: Arc<SpaceAccount>,
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) peer_listen: SocketAddr,

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::store::StorageError;
 use crate::protocol::api::corruption::CORRUPT;
+use crate::store::StorageError;
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
 

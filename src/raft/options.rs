@@ -41,7 +41,7 @@ pub struct Options {
     /// and for a state machine that is restored from a backup.
     pub log_keep: u64,
     /// How many rounds of reads may run at once, for each kind of read (see `read_batcher`).
-    pub readers: usize,
+    pub(crate) readers: usize,
     /// How other nodes are reached.
     pub transport: Arc<dyn Transport>,
     /// Where the node reports that it waits for a lock that another process holds.

@@ -41,7 +41,7 @@ pub struct AppliedWrite {
     pub outcome: Outcome,
     /// Whether this repeats an idempotent write: index and outcome are those of the first
     /// execution.
-    pub replayed: bool,
+    pub(crate) replayed: bool,
 }
 
 impl AppliedWrite {
@@ -79,14 +79,14 @@ pub struct Leadership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotDone {
     /// The last entry that the snapshot covers. The log may be purged up to this entry.
-    pub last_log_id: Option<LogId>,
+    pub(crate) last_log_id: Option<LogId>,
     /// The last entry that was purged.
-    pub last_purged: Option<LogId>,
+    pub(crate) last_purged: Option<LogId>,
 }
 
 /// A consistent copy of the state machine, as a file without a name.
 #[derive(Debug)]
-pub struct BackupFile {
+pub(crate) struct BackupFile {
     /// The SQLite database, positioned at its first byte.
     pub file: DropInBackground<File>,
     /// The length of the file in bytes.
@@ -97,7 +97,7 @@ pub struct BackupFile {
 
 /// The state that a member reports on request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberReport {
+pub(crate) enum MemberReport {
     /// The member runs, in this condition.
     Runs(MemberCondition),
     /// The member migrates its data, and takes no part in consensus until that is done.

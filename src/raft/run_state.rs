@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 #[derive(Default)]
-pub(super) struct RunState {
+pub(crate) struct RunState {
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
     /// The entries that the starts of a single node have written since its last write, up to that

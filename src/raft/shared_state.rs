@@ -14,9 +14,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::health::{HealthChannel, LOCK_TIME, Lock};
-use super::waits::Waits;
-use super::work_counter::WorkCounter;
+use super::disk::health::{HealthChannel, LOCK_TIME, Lock};
+use super::disk::waits::Waits;
+use super::disk::work_counter::WorkCounter;
 use crate::fs::enospc_retry::EnospcRetry;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
@@ -27,7 +27,7 @@ use crate::store::{Fault, StorageError};
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
 /// State that the state machine shares with the node directly, bypassing openraft.
-pub(crate) struct ApplyCondition {
+pub(crate) struct SharedState {
     /// Retries an operation until the disk has space for it.
     space: EnospcRetry,
     pub(crate) health: HealthChannel,
@@ -40,7 +40,7 @@ pub(crate) struct ApplyCondition {
     pub(crate) run: RunState,
 }
 
-impl ApplyCondition {
+impl SharedState {
     pub(crate) fn new(health: HealthChannel) -> Self {
         Self {
             space: EnospcRetry::default(),
@@ -198,7 +198,7 @@ impl ApplyCondition {
 mod tests {
     use futures_util::FutureExt as _;
 
-    use super::*;
+    use super::disk::*;
     use crate::raft::LockReport;
 
     #[tokio::test(start_paused = true)]
@@ -206,20 +206,20 @@ mod tests {
         let just_brief = LOCK_TIME - Duration::from_millis(1);
         for (lasts, is_brief) in [(just_brief, true), (LOCK_TIME, false)] {
             let health = HealthChannel::new(LockReport::default(), "/data".as_ref());
-            let condition = ApplyCondition::new(health);
+            let shared = SharedState::new(health);
             let lock = Lock {
                 since: Instant::now(),
                 database: "/data/state-machine.db".into(),
                 description: String::new(),
             };
-            condition.health.update(|it| it.lock = Some(lock.clone()));
-            let mut write = std::pin::pin!(condition.unlocked());
+            shared.health.update(|it| it.lock = Some(lock.clone()));
+            let mut write = std::pin::pin!(shared.unlocked());
             assert!((&mut write).now_or_never().is_none());
             tokio::time::advance(lasts).await;
-            assert_eq!(condition.is_long(&lock), !is_brief);
+            assert_eq!(shared.is_long(&lock), !is_brief);
             if is_brief {
                 assert!((&mut write).now_or_never().is_none());
-                condition.health.update(|it| it.lock = None);
+                shared.health.update(|it| it.lock = None);
             }
             assert_eq!(write.await.is_ok(), is_brief);
         }

@@ -47,7 +47,7 @@ pub enum LogError {
     },
     /// The log's content is inconsistent, or its WAL is missing or does not belong to it.
     #[error("the Raft log {} is corrupt: {what}", path.display())]
-    Damaged {
+    Corrupt {
         /// The log.
         path: PathBuf,
         /// What was found.
@@ -143,7 +143,7 @@ impl LogError {
 
     /// Whether the only cause is a lack of space.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::Create(error) => durable::is_full(error.io()),
             Self::Open { source, .. } => is_full_redb(source),
@@ -161,7 +161,7 @@ impl LogError {
             Self::Full { .. } => Exit::Io,
             Self::Old { .. }
             | Self::NoTable { .. }
-            | Self::Damaged { .. }
+            | Self::Corrupt { .. }
             | Self::Entry { .. }
             | Self::Record { .. } => Exit::Data,
             Self::Order { .. } | Self::Panic { .. } | Self::Closed => Exit::Software,
@@ -181,8 +181,10 @@ fn is_full_redb(error: &redb::Error) -> bool {
 }
 
 fn remedy_for(error: &redb::Error) -> &'static str {
-    let otherwise = Exhausted::Disk.cure();
-    open::io_error(error).map_or(otherwise, |error| system_resources::cure(error, otherwise))
+    let otherwise = Exhausted::Disk.remedy();
+    open::io_error(error).map_or(otherwise, |error| {
+        system_resources::remedy(error, otherwise)
+    })
 }
 
 /// A `Done` callback expects an I/O error.
@@ -205,7 +207,7 @@ impl From<LogError> for io::Error {
 }
 
 pub(super) fn corrupt(path: &Path, what: String) -> LogError {
-    LogError::Damaged {
+    LogError::Corrupt {
         path: path.to_owned(),
         what,
     }

@@ -89,7 +89,7 @@ impl QueueWriter {
     pub(super) fn run(mut self) -> Result<(), LogError> {
         panics::contained(|| self.write_until_closed()).unwrap_or_else(|reason| {
             let path = self.queue.file.path.clone();
-let error = LogError::Panic { path, reason };
+            let error = LogError::Panic { path, reason };
             self.fail(&error);
             Err(error)
         })
@@ -336,7 +336,7 @@ let error = LogError::Panic { path, reason };
             Some(JobResult::WalCreated(Ok(wal))) => self.wal_state = WalState::Created(wal),
             Some(JobResult::WalCreated(Err(error))) => {
                 tracing::debug!(
-                    target: "aspen::storage::log::group_commit",
+                    target: "aspen::raft_log",
                     "The Raft log {} cannot create its write-ahead log, and writes more slowly \
                      without it: {}",
                     self.queue.file.path.display(),

@@ -62,7 +62,7 @@ use parking_lot::Mutex;
 use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 use self::entry_sizes::EntrySizes;
-pub use self::error::LogError;
+pub(crate) use self::error::LogError;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
 pub(crate) use self::inspect::entries_in_wal;
@@ -80,13 +80,13 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Called once, when an operation is durable or has failed for good. It must be quick: it runs on
 /// the thread that writes, or on the caller's if the operation is refused at once.
-pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
+pub(crate) type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
 /// Where the log begins and ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
     /// The last entry that was purged.
-    pub last_purged: Option<LogId>,
+    pub(crate) last_purged: Option<LogId>,
     /// The last entry in the log, or else `last_purged`.
     pub last: Option<LogId>,
 }
@@ -147,7 +147,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub fn open_on(
+    pub(crate) fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
         begins_after: Option<LogId>,
@@ -194,12 +194,12 @@ impl Log {
 
     /// The last committed position that was queued for saving.
     #[must_use]
-    pub fn committed(&self) -> Option<LogId> {
+    pub(crate) fn committed(&self) -> Option<LogId> {
         self.queue().state().committed
     }
 
     /// Saves the vote, and calls `done` when it is durable.
-    pub fn save_vote(&self, vote: Vote, done: Done) {
+    pub(crate) fn save_vote(&self, vote: Vote, done: Done) {
         let encoded = vote.encode().map_err(|source| self.record_error(source));
         self.enqueue(done, |state| {
             let value = encoded?;
@@ -211,7 +211,7 @@ impl Log {
 
     /// Saves the committed position together with one of the next durable operations, at the latest
     /// when the log is closed.
-    pub fn save_committed(&self, committed: Option<LogId>) {
+    pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         self.queue().state().committed = committed;
     }
 
@@ -258,7 +258,7 @@ impl Log {
     }
 
     /// Removes the entries after `last`, which must be in the log; `None` removes all.
-    pub fn truncate_after(&self, last: Option<LogId>, done: Done) {
+    pub(crate) fn truncate_after(&self, last: Option<LogId>, done: Done) {
         self.enqueue(done, |state| {
             let from = state.recent.truncate(last);
             Ok(from.map_or(LogChange::Nothing, |from| LogChange::Truncate { from }))
@@ -266,7 +266,7 @@ impl Log {
     }
 
     /// Removes the entries up to `upto`, inclusive; they need not exist.
-    pub fn purge(&self, upto: LogId, done: Done) {
+    pub(crate) fn purge(&self, upto: LogId, done: Done) {
         self.enqueue(done, |state| {
             Ok(match state.recent.purge(upto) {
                 Purge::Nothing => LogChange::Nothing,
@@ -290,7 +290,7 @@ impl Log {
     /// Reads all entries in `range` that the log holds. Returns `None` unless they are all in
     /// memory and have no more than `max_bytes` bytes together. Never waits for the disk.
     #[must_use]
-    pub fn read_recent(
+    pub(crate) fn read_recent(
         &self,
         range: &Range<u64>,
         max_bytes: u64,
@@ -335,7 +335,7 @@ impl Log {
                     continue 'again;
                 }
                 let read = read.inspect_err(|error| {
-                    if matches!(error, LogError::Damaged { .. }) {
+                    if matches!(error, LogError::Corrupt { .. }) {
                         file.corruption.get_or_init(|| error.clone());
                     }
                 })?;
@@ -363,7 +363,7 @@ impl Log {
     ///
     /// # Errors
     /// When the file cannot be read.
-    pub fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
+    pub(crate) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
         let file = &self.queue().file;
         file.meta(name)
             .map_err(|error| LogError::of("read", &file.path, error))
@@ -382,7 +382,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Self::set_meta`].
-    pub fn set_meta_if_space(&self, name: &str, value: &[u8]) -> Result<bool, LogError> {
+    pub(crate) fn set_meta_if_space(&self, name: &str, value: &[u8]) -> Result<bool, LogError> {
         self.set_meta_unless(name, value, || self.stalled().is_some())
     }
 
@@ -414,7 +414,7 @@ impl Log {
     }
 
     /// Queues a metadata record for saving, and calls `done` when it is durable.
-    pub fn save_meta(&self, name: &str, value: &[u8], done: Done) {
+    pub(crate) fn save_meta(&self, name: &str, value: &[u8], done: Done) {
         let (name, value) = (name.to_owned(), value.to_vec());
         self.enqueue(done, |_| Ok(LogChange::Meta { name, value }));
     }
@@ -443,7 +443,7 @@ impl Log {
 
     /// The index at which the last `bytes` bytes of the log begin, approximately.
     #[must_use]
-    pub fn index_for_last(&self, bytes: u64) -> u64 {
+    pub(crate) fn index_for_last(&self, bytes: u64) -> u64 {
         self.queue().state().recent.index_for_last(bytes)
     }
 
@@ -482,7 +482,7 @@ impl Log {
 
     /// The disk usage of the log and its WAL, in bytes.
     #[must_use]
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.queue().file.bytes()
     }
 

@@ -50,10 +50,10 @@ use super::disk_interface::{Disk, DiskFile};
 use super::recent_entries::Encoded;
 use super::tables::{MetaTable, decode};
 use super::{LogError, error};
+use crate::fs::RESERVE_BYTES;
 use crate::fs::{durable, names};
 use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
-use crate::fs::RESERVE_BYTES;
 use crate::telemetry::counters;
 
 /// The key of the mark in the metadata table of the log's file.

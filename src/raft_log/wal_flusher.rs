@@ -182,7 +182,7 @@ impl FlusherJob {
     fn run(self, queue: &WriteQueue, disk: &dyn Disk) -> JobResult {
         panics::contained(|| self.execute(queue, disk)).unwrap_or_else(|reason| {
             let path = queue.file.path.clone();
-JobResult::Flushed(Err(LogError::Panic { path, reason }))
+            JobResult::Flushed(Err(LogError::Panic { path, reason }))
         })
     }
 

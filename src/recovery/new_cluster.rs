@@ -8,31 +8,26 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc;
 
-
 use crate::fs::durable;
-use crate::raft::identity::recovery_record::{RECOVERY, RecoveryRecord};
 use crate::model::entry::{Entry, Payload, Request, Vote};
 use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::records::{self, NodeIdentity};
+use crate::raft::identity::recovery_record::{RECOVERY, RecoveryRecord};
 use crate::raft::start::cluster_formation::initial_membership;
 use crate::raft::start_error::StartError;
 use crate::raft_log::{Done, Log, LogError};
 
-/// How many entries [`found_cluster`] appends: the membership and the cluster's id.
+/// How many entries [`bootstrap_cluster`] appends: the membership and the cluster's id.
 const BOOTSTRAP_ENTRIES: u64 = 2;
 
-/// A key in the log's metadata table. It is present if [`found_cluster`] created the log.
+/// A key in the log's metadata table. It is present if [`bootstrap_cluster`] created the log.
 const BOOTSTRAPPED: &str = "founded";
-
-
-
-
 
 /// Why no cluster could be founded.
 #[derive(Debug, thiserror::Error)]
-pub enum NewClusterError {
+pub(crate) enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -50,7 +45,7 @@ pub enum NewClusterError {
 impl NewClusterError {
     /// The exit code that fits.
     #[must_use]
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Log(error) => error.exit(),
             Self::Start(error) => error.exit(),
@@ -62,7 +57,7 @@ impl NewClusterError {
 
 /// The new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewCluster {
+pub(crate) struct NewCluster {
     /// Its id, drawn at random.
     pub cluster_id: String,
     /// The id of its only member.
@@ -73,15 +68,15 @@ pub struct NewCluster {
 
 /// The node that a log belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Owner {
+pub(crate) struct Owner {
     /// The node's id and its cluster's id; `None` if they are not recorded yet.
     pub node: Option<(u64, String)>,
-    /// Whether the log holds only what `found_cluster` wrote, even if that was interrupted, and
+    /// Whether the log holds only what `bootstrap_cluster` wrote, even if that was interrupted, and
     /// no node has run on it since.
-    pub only_founded: bool,
+    pub(crate) only_founded: bool,
     /// The last entry of a snapshot that the node began to install, if the log ends before that
     /// entry. Only the state machine shows whether the snapshot was installed.
-    pub installing: Option<LogId>,
+    pub(crate) installing: Option<LogId>,
 }
 
 /// Makes the empty log of a node that is to join this cluster, and no other. Without it, the node joins
@@ -107,7 +102,7 @@ pub(crate) fn assign_cluster(
 ///
 /// # Errors
 /// When the log cannot be opened or read.
-pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
+pub(crate) fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = records::recorded(&opened, log)?;
     let bounds = opened.bounds();
@@ -118,7 +113,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
         // The process that created the log was killed before it wrote `BOOTSTRAPPED`.
         None => entries == 0 && identity.is_none(),
     };
-    // `found_cluster` saves an uncommitted vote. A committed vote shows that a node has run since.
+    // `bootstrap_cluster` saves an uncommitted vote. A committed vote shows that a node has run since.
     let has_run = opened.vote().is_some_and(|vote| vote.committed);
     let installing = records::installing(&opened)?;
     let installing = installing.filter(|snapshot| ends_before(&opened, *snapshot));
@@ -147,7 +142,7 @@ fn ends_before(log: &Log, entry: LogId) -> bool {
 /// # Errors
 /// When the log cannot be opened or written. Its unapplied entries are then still there, but it may
 /// already have the new cluster's identity.
-pub(crate) fn found_cluster(
+pub(crate) fn bootstrap_cluster(
     log: &Path,
     applied: Option<LogId>,
     node_id: u64,

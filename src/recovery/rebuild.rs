@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
 use super::salvage::Salvage;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
@@ -23,7 +22,8 @@ use crate::migration::history::RunInfo;
 use crate::migration::progress::Control;
 use crate::raft::corruption::state;
 use crate::raft_log::Log;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::store;
 use crate::telemetry::Chain;
 
@@ -148,7 +148,11 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
     let request = Conversion {
         source: backup,
         target,
-        target_kind: if is_sqlite { Kind::Sqlite } else { Kind::Redb },
+        target_kind: if is_sqlite {
+            FileKind::Sqlite
+        } else {
+            FileKind::Redb
+        },
         for_legacy: false,
         backup: None,
         extra_bytes: 0,

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use super::new_cluster::NewClusterError;
 use crate::config::values::Backend;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockError;
@@ -22,6 +21,7 @@ use crate::model::raft_metadata::{LogId, Membership, StoredMembership};
 use crate::os::exit::Exit;
 use crate::raft::identity::records::NodeIdentity;
 use crate::raft_log::{self, LogError};
+use crate::redb::tables::FileRole;
 use crate::store::StorageError;
 
 /// The directory of the corrupt files, until the new one is in place.

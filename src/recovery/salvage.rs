@@ -14,27 +14,27 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::identity::recovery_record::RecoveryRecord;
-use super::new_cluster::found_cluster;
+use super::new_cluster::bootstrap_cluster;
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
-use crate::datafile::reader::salvage;
-use crate::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
-use crate::rows::sink::StopScan;
+use crate::datafile::reader::salvage;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
-use crate::model::checksum::{CHECKSUM, Checksum};
+use crate::model::checksum::{CHECKSUM, RowChecksum};
 use crate::model::raft_metadata::{
     self, ACCEPTED_AT, FEATURE_LEVEL, LAST_APPLIED, LAST_MEMBERSHIP, LogId, RecordError,
     StoredMembership,
 };
 use crate::raft::identity::predecessors::Predecessors;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::start::cluster_formation::initial_membership;
+use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
+use crate::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
+use crate::rows::sink::StopScan;
 use crate::store;
 
 const ROWS: &str = "salvaged.db";
@@ -63,7 +63,7 @@ impl Loss {
     pub(crate) fn preview(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
         match Self::of_unfinished(dir, log) {
             Some(loss) => Ok(loss),
-            None => Ok(Survey::of(log)?.loss),
+            None => Ok(FirstPass::of(log)?.loss),
         }
     }
 
@@ -82,14 +82,14 @@ impl Loss {
 }
 
 /// The result of a first pass. Only at its end is it known whether the suspect rows are intact.
-struct Survey {
+struct FirstPass {
     salvaged: Salvaged,
     /// The last entry that counts as applied.
     position: LogId,
     loss: Loss,
 }
 
-impl Survey {
+impl FirstPass {
     fn of(log: &RepairLog) -> Result<Self, RebuildError> {
         let mut keys = 0;
         let mut expiring = BTreeSet::new();
@@ -150,7 +150,7 @@ fn read_rows(state: &Path, sink: SalvagedSink<'_>) -> Result<Salvaged, SourceErr
 fn last_applied(records: &BTreeMap<String, Vec<u8>>) -> Option<LogId> {
     let protected = records
         .get(CHECKSUM)
-        .and_then(|record| Checksum::position_in(record));
+        .and_then(|record| RowChecksum::position_in(record));
     protected.or_else(|| raft_metadata::last_applied(records.get(LAST_APPLIED)?).ok()?)
 }
 
@@ -207,8 +207,8 @@ impl Salvage {
         if Loss::of_unfinished(dir, log).is_some() {
             return Ok(());
         }
-        let survey = Survey::of(log)?;
-        if let Some(more) = survey.loss.lost.difference(&self.loss.lost).next() {
+        let first_pass = FirstPass::of(log)?;
+        if let Some(more) = first_pass.loss.lost.difference(&self.loss.lost).next() {
             return Err(RebuildError::LogMismatch(format!(
                 "the file has changed since the plan, and has also lost {more}"
             )));
@@ -217,10 +217,10 @@ impl Salvage {
         durable::create_dir(durable::parent(&rows))?;
         durable::remove(&rows)?;
         let metadata = self
-            .metadata(&survey, log)
+            .metadata(&first_pass, log)
             .map_err(|error| RebuildError::LogMismatch(error.to_string()))?;
         let temporary = TemporaryFile::create(&rows).map_err(MigrationError::from)?;
-        let (state, salvaged) = (&log.state, &survey.salvaged);
+        let (state, salvaged) = (&log.state, &first_pass.salvaged);
         store::write_snapshot(&temporary.path, &metadata, &Arc::default(), |sender| {
             let mut sent = Ok(());
             let read = read_rows(state, &mut |key, value, _| {
@@ -246,14 +246,14 @@ impl Salvage {
         let loss_file = rows.with_file_name(LOSS);
         durable::remove(&loss_file)?;
         // Strings and numbers always encode.
-        let loss = serde_json::to_string_pretty(&survey.loss).unwrap_or_default() + "\n";
+        let loss = serde_json::to_string_pretty(&first_pass.loss).unwrap_or_default() + "\n";
         durable::append(&loss_file, loss.as_bytes())?;
         publish(&temporary, &rows)
     }
 
     /// No record of the corrupt file is copied. The entries that bootstrap the cluster supply what is left out.
-    fn metadata(&self, survey: &Survey, log: &RepairLog) -> Result<Metadata, RecordError> {
-        let position = survey.position;
+    fn metadata(&self, first_pass: &FirstPass, log: &RepairLog) -> Result<Metadata, RecordError> {
+        let position = first_pass.position;
         let committed = log
             .committed_members()
             .filter(|members| members.log_id <= Some(position));
@@ -270,7 +270,7 @@ impl Salvage {
             // Otherwise a start would expect the keys that the last entries have written.
             (ACCEPTED_AT, position.index.to_le_bytes().to_vec()),
         ];
-        let expiries = survey.salvaged.other.expiries.clone();
+        let expiries = first_pass.salvaged.other.expiries.clone();
         if !expiries.is_empty() {
             records.push((
                 FEATURE_LEVEL,
@@ -301,7 +301,7 @@ impl Salvage {
         }
         self.recovery.append_to_history(dir)?;
         let others = Predecessors::default();
-        found_cluster(&log, None, self.node_id, &self.peer, &self.recovery, others)
+        bootstrap_cluster(&log, None, self.node_id, &self.peer, &self.recovery, others)
             .map_err(Box::new)?;
         Ok(())
     }

@@ -14,13 +14,13 @@ use std::sync::atomic::AtomicBool;
 use super::header::{Commit, Header, HeaderError};
 use super::last_commit::{self, LastCommit};
 use super::leaves::{Leaf, Leaves};
-use super::overlay::Overlay;
+use super::overlay::ReadOnlyOverlay;
 use super::tables;
 use super::tree::{self, Scope, TreeError};
-use crate::redb::tables::FileRole;
 use crate::fs::{durable, page_cache};
 use crate::os::panics;
 use crate::redb::error::RedbError;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
 
 /// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
@@ -69,7 +69,7 @@ impl CommitChoice {
 pub(crate) struct Trees<'a> {
     pub(crate) path: &'a Path,
     pub(crate) file: &'a File,
-    pub(crate) overlay: &'a Overlay,
+    pub(crate) overlay: &'a ReadOnlyOverlay,
     pub(crate) commit: CommitChoice,
 }
 
@@ -114,7 +114,7 @@ impl Trees<'_> {
                 match earlier.user_root() == commit.user_root() {
                     // Only redb's own trees are torn.
                     true => Ok(()),
-                    false => Err(SourceError::LastCommitDamaged {
+                    false => Err(SourceError::LastCommitCorrupt {
                         path: self.path.to_owned(),
                         transaction: commit.transaction_id,
                     }),
@@ -171,7 +171,7 @@ impl Trees<'_> {
 
     /// Tells a torn commit from other corruption, if `error` is a failed checksum: the advice differs.
     pub(crate) fn explain(&self, error: SourceError) -> SourceError {
-        if let SourceError::Damaged { source, .. } = &error
+        if let SourceError::Corrupt { source, .. } = &error
             && let Some(RedbError::Tree(TreeError::Checksum(_))) = source.downcast_ref()
             && self.may_be_torn()
         {
@@ -189,7 +189,7 @@ impl Trees<'_> {
             return Ok(());
         };
         match self.first_corrupt_page(&header, &newer) {
-            Ok(Some(_)) | Err(SourceError::Damaged { .. }) => Ok(()),
+            Ok(Some(_)) | Err(SourceError::Corrupt { .. }) => Ok(()),
             Ok(None) => Err(SourceError::header(self.path)(HeaderError::StalePrimary {
                 primary: commit.transaction_id,
                 secondary: newer.transaction_id,

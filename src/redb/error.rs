@@ -9,7 +9,7 @@ use crate::rows::read_error::{SourceError, Unsortable};
 
 /// Why a redb file cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum RedbError {
+pub(crate) enum RedbError {
     /// A table or a row has the wrong type, or redb returned an error.
     #[error("redb: {0}")]
     Redb(Box<dyn std::error::Error + Send + Sync>),
@@ -35,9 +35,12 @@ impl RedbError {
             Self::Tree(TreeError::Foreign) => SourceError::WrongContent {
                 path,
                 wanted: "database",
-                why: self.to_string(),
+                reason: self.to_string(),
             },
-            source => SourceError::Damaged { path, source: source.into() },
+            source => SourceError::Corrupt {
+                path,
+                source: source.into(),
+            },
         }
     }
 }

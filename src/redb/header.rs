@@ -19,7 +19,7 @@ use crate::fs::durable;
 use crate::rows::kind::MAGIC;
 
 /// Bytes of the header that identify the content.
-pub const HEADER_BYTES: usize = 320;
+pub(crate) const HEADER_BYTES: usize = 320;
 
 /// The byte of flags.
 const FLAGS_OFFSET: usize = 9;
@@ -35,7 +35,7 @@ const TRACKER_OFFSET: usize = 32;
 const SLOT_OFFSETS: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 /// Bytes of a tree's root: page number, checksum, number of rows.
-pub const ROOT_BYTES: usize = 32;
+pub(crate) const ROOT_BYTES: usize = 32;
 
 // Offsets within a commit slot, whose first byte is the file format version.
 /// One byte for each tree, which says whether the tree has a root.
@@ -52,17 +52,17 @@ pub struct Commit {
     /// The file format version: 2 or 3 are read by this release.
     pub version: u8,
     /// The commit's transaction id; a newer commit has a larger one.
-    pub transaction_id: u64,
+    pub(crate) transaction_id: u64,
     /// The roots of three trees: the user's (that is, Aspen's) tables, redb's own tables, and in
     /// format 2 the freed pages. `None` if a tree is empty. A root includes the checksum of its
     /// tree, so equal roots mean equal data.
-    pub roots: [Option<[u8; ROOT_BYTES]>; 3],
+    pub(crate) roots: [Option<[u8; ROOT_BYTES]>; 3],
 }
 
 impl Commit {
     /// The root of the user's tables.
     #[must_use]
-    pub fn user_root(&self) -> Option<[u8; ROOT_BYTES]> {
+    pub(crate) fn user_root(&self) -> Option<[u8; ROOT_BYTES]> {
         self.roots[0]
     }
 }
@@ -88,7 +88,7 @@ const MAX_SPARSE_RATIO: u64 = 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     /// Bytes of the smallest page.
-    pub page_bytes: u64,
+    pub(crate) page_bytes: u64,
     /// Header pages of each region.
     region_header_pages: u64,
     /// Pages of a full region.
@@ -96,14 +96,14 @@ pub struct Layout {
     /// The page number at [`TRACKER_OFFSET`].
     tracker: u64,
     /// Bytes of the file.
-    pub file_bytes: u64,
+    pub(crate) file_bytes: u64,
 }
 
 impl Layout {
     /// Whether the region layout is one that a release of redb writes. No checksum protects these
     /// numbers, and redb 2.6.4 allocates as much memory as they ask for.
     #[must_use]
-    pub fn has_standard_regions(&self) -> bool {
+    pub(crate) fn has_standard_regions(&self) -> bool {
         self.region_pages == REGION_PAGES
             && self.region_header_pages <= MAX_REGION_HEADER_PAGES
             && page_order(self.tracker) <= MAX_TRACKER_ORDER
@@ -113,7 +113,7 @@ impl Layout {
     /// number has 20 bits for the index in the region and 20 bits for the region. Its top 5 bits
     /// are the order of the page.
     #[must_use]
-    pub fn locate(&self, number: u64) -> Option<(u64, u64)> {
+    pub(crate) fn locate(&self, number: u64) -> Option<(u64, u64)> {
         const INDEX_MASK: u64 = 0xf_ffff;
         let order = page_order(number);
         let (region, index) = ((number >> 20) & INDEX_MASK, number & (INDEX_MASK >> order));
@@ -157,7 +157,7 @@ pub enum HeaderError {
     NotRedb,
     /// The slot that the primary flag names does not match its checksum.
     #[error("the header's commit slot {0} does not match its checksum")]
-    SlotDamaged(usize),
+    SlotCorrupt(usize),
     /// The primary flag names the older of the two commits, and the newer one has other data.
     #[error("the header points at commit {primary}, but holds the newer commit {secondary}")]
     StalePrimary {
@@ -234,7 +234,7 @@ impl Header {
     /// Whether redb recovers the file when it opens it: the last writer did not
     /// close it, or it has another length than its header says.
     #[must_use]
-    pub fn needs_recovery(&self) -> bool {
+    pub(crate) fn needs_recovery(&self) -> bool {
         !self.closed_cleanly() || self.length != self.expected_length()
     }
 
@@ -246,7 +246,7 @@ impl Header {
     /// The newer commit that redb's repair rolled back, if a process died in this repair. redb
     /// tries this commit first when it opens the file.
     #[must_use]
-    pub fn rolled_back_commit(&self) -> Option<Commit> {
+    pub(crate) fn rolled_back_commit(&self) -> Option<Commit> {
         let slots = [self.primary() ^ 1, self.primary()].map(|n| self.slot(n).ok());
         let [Some(other), Some(primary)] = slots else {
             return None;
@@ -273,7 +273,7 @@ impl Header {
         if checksum == xxh3_128(content).to_le_bytes() {
             Ok(self.unverified_slot(n))
         } else {
-            Err(HeaderError::SlotDamaged(n))
+            Err(HeaderError::SlotCorrupt(n))
         }
     }
 
@@ -337,7 +337,7 @@ impl Header {
     /// both slots hold the same commit. The slot of the returned commit is not verified, because
     /// redb uses the slot even if its checksum is wrong.
     #[must_use]
-    pub fn fallback(&self) -> Option<Commit> {
+    pub(crate) fn fallback(&self) -> Option<Commit> {
         if self.trusts_primary_flag() {
             return None;
         }
@@ -358,7 +358,7 @@ impl Header {
     ///
     /// # Errors
     /// When bytes are missing at its end.
-    pub fn check_length(&self) -> Result<(), HeaderError> {
+    pub(crate) fn check_length(&self) -> Result<(), HeaderError> {
         let length = self.length;
         let version = self.bytes[SLOT_OFFSETS[self.primary()]];
         let expected = if version == 2 || self.closed_cleanly() {

@@ -25,10 +25,8 @@ use crate::rows::read_error::LONGEST_LEAF_BYTES;
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-
-
 /// Where the leaves of a table are, and the sum that verifies their content.
-pub struct Leaves {
+pub(crate) struct Leaves {
     table: String,
     file_bytes: u64,
     /// The layout of the leaves, which is the same for all of them.
@@ -48,7 +46,7 @@ pub struct Leaves {
 }
 
 /// One leaf. It is not verified until [`Leaves::read`] has returned `true`.
-pub struct Leaf<'a> {
+pub(crate) struct Leaf<'a> {
     at: u64,
     page: &'a [u8],
     tree: Tree,
@@ -57,19 +55,19 @@ pub struct Leaf<'a> {
 impl Leaf<'_> {
     /// Its offset in the file.
     #[must_use]
-    pub fn at(&self) -> u64 {
+    pub(crate) fn at(&self) -> u64 {
         self.at
     }
 
     /// How many rows it has.
     #[must_use]
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         page::count(self.page)
     }
 
     /// The `n`-th key and its value; none where the page is corrupt.
     #[must_use]
-    pub fn row(&self, n: usize) -> Option<(&[u8], &[u8])> {
+    pub(crate) fn row(&self, n: usize) -> Option<(&[u8], &[u8])> {
         let key = page::key(self.page, self.tree, n)?;
         Some((key, page::value(self.page, self.tree, n)?))
     }
@@ -101,19 +99,19 @@ impl Leaves {
 
     /// The [`OrderHash`] of the leaves in key order.
     #[must_use]
-    pub fn order(&self) -> u64 {
+    pub(crate) fn order(&self) -> u64 {
         self.order.finish()
     }
 
     /// Bytes of all leaves.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Whether a leaf has more than [`LONGEST_LEAF_BYTES`]: then the leaves cannot be read.
     #[must_use]
-    pub fn has_oversized(&self) -> bool {
+    pub(crate) fn has_oversized(&self) -> bool {
         self.has_oversized
     }
 
@@ -142,7 +140,7 @@ impl Leaves {
     ///
     /// # Errors
     /// When the file cannot be read, or `sink` fails.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         read: ReadAt<'_>,
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,

@@ -6,17 +6,17 @@ pub(crate) mod check;
 pub(crate) mod cursor;
 pub(crate) mod error;
 pub(crate) mod expiry;
-pub mod header;
+pub(crate) mod header;
 pub(crate) mod last_commit;
-pub mod leaves;
+pub(crate) mod leaves;
 pub(crate) mod open;
 pub(crate) mod orphans;
-pub mod overlay;
+pub(crate) mod overlay;
 pub(crate) mod page;
 pub(crate) mod pinned;
 pub(crate) mod read;
-pub mod tables;
-pub mod tree;
+pub(crate) mod tables;
+pub(crate) mod tree;
 
 /// Reads every table of `file` in each way that the cursor has.
 ///

@@ -40,7 +40,7 @@ const READ_AHEAD_BYTES: u64 = 4 << 20;
 
 /// A cheap handle to the overlay; clones share it.
 #[derive(Clone, Debug)]
-pub struct Overlay(Arc<SharedOverlay>);
+pub struct ReadOnlyOverlay(Arc<SharedOverlay>);
 
 #[derive(Debug)]
 struct SharedOverlay {
@@ -62,7 +62,7 @@ struct WrittenPages {
     pages: BTreeMap<u64, Box<PageBytes>>,
 }
 
-impl Overlay {
+impl ReadOnlyOverlay {
     /// Lays an overlay over `source`, which must be open for reading only.
     /// Once `stop` is true every read fails, which ends whatever redb is doing.
     ///
@@ -86,14 +86,14 @@ impl Overlay {
 
     /// Bytes read so far. The number serves as a measure of progress.
     #[must_use]
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.0.bytes_read.load(Ordering::Relaxed)
     }
 
     /// The largest single read so far. A pair is read in one piece, so no pair that was visited is
     /// larger.
     #[must_use]
-    pub fn largest_read(&self) -> u64 {
+    pub(crate) fn largest_read(&self) -> u64 {
         self.0.largest_read.load(Ordering::Relaxed)
     }
 
@@ -107,7 +107,7 @@ impl Overlay {
     ///
     /// # Errors
     /// When a stop was requested, the range is out of bounds, or the source cannot be read.
-    pub fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if self.0.stop.load(Ordering::Relaxed) {
             return Err(io::Error::other("stopped"));
         }
@@ -137,7 +137,7 @@ impl Overlay {
 
     /// Whether the kernel [can cache](memory::can_hold) the whole source.
     #[must_use]
-    pub fn fits_into_memory(&self) -> bool {
+    pub(crate) fn fits_into_memory(&self) -> bool {
         use std::os::unix::fs::MetadataExt as _;
         let metadata = self.0.source.metadata();
         metadata.is_ok_and(|metadata| memory::can_hold(metadata.blocks() * 512))
@@ -146,7 +146,7 @@ impl Overlay {
     /// Sets whether the kernel reads all children of a branch page ahead when the branch is read.
     /// This helps a walk over a whole tree that is larger than memory: a disk reads many pages at
     /// once several times faster than one after the other.
-    pub fn read_children_ahead(&self, wanted: bool) {
+    pub(crate) fn read_children_ahead(&self, wanted: bool) {
         let header = wanted.then(|| Header::read(&self.0.source).ok()).flatten();
         if header.is_some() {
             // Neighbouring pages would be evicted before a walk in key order needs them.
@@ -160,7 +160,7 @@ impl Overlay {
     ///
     /// # Errors
     /// As [`read_at`](Self::read_at).
-    pub fn read_page(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read_page(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, page)?;
         if let Some(layout) = *self.0.layout.read() {
             let places = tree::children(page).filter_map(|number| layout.locate(number));
@@ -175,7 +175,7 @@ impl Overlay {
     /// stop flag is set. A walk visits pages in key order, which is random on disk: with a cold
     /// cache, reading ahead makes the integrity check many times faster. Does nothing if the source
     /// does not fit into memory, because its later pages would evict the earlier ones.
-    pub fn read_ahead(&self, finished: &AtomicBool) {
+    pub(crate) fn read_ahead(&self, finished: &AtomicBool) {
         let length = self.length();
         if !self.fits_into_memory() {
             return;
@@ -274,7 +274,7 @@ fn to_usize(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(io::Error::other)
 }
 
-impl redb2::StorageBackend for Overlay {
+impl redb2::StorageBackend for ReadOnlyOverlay {
     fn len(&self) -> io::Result<u64> {
         Ok(self.length())
     }
@@ -304,7 +304,7 @@ impl redb2::StorageBackend for Overlay {
     }
 }
 
-impl redb::StorageBackend for Overlay {
+impl redb::StorageBackend for ReadOnlyOverlay {
     fn len(&self) -> io::Result<u64> {
         Ok(self.length())
     }
@@ -360,7 +360,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("source");
             std::fs::write(&path, &content).unwrap();
-            let overlay = Overlay::new(File::open(&path).unwrap(), Arc::default()).unwrap();
+            let overlay = ReadOnlyOverlay::new(File::open(&path).unwrap(), Arc::default()).unwrap();
             let mut model = content.clone();
             for step in steps {
                 match step {
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn all_reads_are_added_up_and_the_largest_is_remembered() {
-        let overlay = Overlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
+        let overlay = ReadOnlyOverlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
         overlay.set_length(PAGE);
         for length in [20, 300, 4] {
             overlay.read_at(0, &mut vec![0; length]).unwrap();
@@ -413,7 +413,7 @@ mod tests {
 
     #[test]
     fn a_recovery_that_changes_more_than_memory_may_take_is_an_error() {
-        let overlay = Overlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
+        let overlay = ReadOnlyOverlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
         overlay.set_length(MAX_WRITTEN_BYTES + 2 * PAGE);
         let write = |page: u64| overlay.write_at(page * PAGE, &[1]);
         let pages = MAX_WRITTEN_BYTES / PAGE;
@@ -425,7 +425,7 @@ mod tests {
 
     #[test]
     fn both_releases_of_redb_read_what_they_wrote_and_find_the_length_that_they_set() {
-        let overlay = Overlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
+        let overlay = ReadOnlyOverlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
         redb2::StorageBackend::set_len(&overlay, 3).unwrap();
         redb2::StorageBackend::write(&overlay, 0, &[2]).unwrap();
         let found = redb2::StorageBackend::read(&overlay, 0, 3).unwrap();

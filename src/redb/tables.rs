@@ -1,31 +1,31 @@
 //! The tables of a redb state machine (legacy or current) and of the Raft log.
 
 /// Keys and values: `&str` to `&str`.
-pub const KV: &str = "sm_kv";
+pub(crate) const KV: &str = "sm_kv";
 /// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it: `&str` to `&[u8]`.
-pub const META: &str = "sm_meta";
+pub(crate) const META: &str = "sm_meta";
 /// Snapshots: `&str` to `&[u8]`. Derived data, and wrong in every legacy file
 /// (the recorded log id is shifted by one byte), so nothing reads it.
 pub const SNAPSHOTS: &str = "snapshots";
 /// In the log's own file: the entries, as [`entry`](crate::model::entry) encodes them: `u64` to `&[u8]`.
 /// Legacy nodes created this table in the state machine too, always empty.
-pub const RAFT_LOG: &str = "raft_log";
+pub(crate) const RAFT_LOG: &str = "raft_log";
 /// In the log's own file: its metadata, such as the vote and the committed and purged positions:
 /// `&str` to `&[u8]`. Legacy nodes created this table in the state machine too, always empty.
-pub const RAFT_META: &str = "raft_meta";
+pub(crate) const RAFT_META: &str = "raft_meta";
 /// The records of idempotent writes: `u64` to `(&str, &[u8])`. The key is the index of the entry.
 /// The value is the idempotency key and the record, as [`idempotency`](crate::model::idempotency) encodes
 /// it. Made with the first such write; legacy nodes have none.
-pub const IDEMPOTENCY: &str = "aspen_idempotency";
+pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
 /// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
 /// rebuilt whenever the rows are copied to a new file.
-pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
+pub(crate) const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
 /// The keys with a ttl: `&str` to [`Expiry`](crate::model::expiry::Expiry). Made with the first such key.
 pub(crate) const EXPIRY: &str = crate::model::expiry::TABLE;
 
 /// What a redb file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileRole {
+pub(crate) enum FileRole {
     /// Keys, values and their metadata.
     StateMachine,
     /// The Raft log.
@@ -52,17 +52,9 @@ impl FileRole {
     /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
     pub(crate) fn may_have_rows(self, table: &str) -> bool {
         let optional = match self {
-            Self::StateMachine => [
-                IDEMPOTENCY,
-                IDEMPOTENCY_KEYS,
-                EXPIRY,
-            ]
-            .as_slice(),
+            Self::StateMachine => [IDEMPOTENCY, IDEMPOTENCY_KEYS, EXPIRY].as_slice(),
             Self::RaftLog => &[],
         };
-        self.required_tables().contains(&table)
-            || table == SNAPSHOTS
-            || optional.contains(&table)
+        self.required_tables().contains(&table) || table == SNAPSHOTS || optional.contains(&table)
     }
 }
-

@@ -30,11 +30,11 @@ use super::tables::SNAPSHOTS;
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit.
 /// A branch has two children at least, so no tree that redb makes comes near it.
-pub const MAX_DEPTH: u8 = 128;
+pub(crate) const MAX_DEPTH: u8 = 128;
 
 /// The longest page in a file that Aspen made. A longer page would hold a row of more than 1 GiB.
 /// SQLite cannot store such a row, so no node accepts it.
-pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
+pub(crate) const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
 /// Maximum number of tables in a file that Aspen made. Aspen uses seven table names in all.
 const MAX_TABLES: usize = 16;
@@ -139,7 +139,7 @@ pub fn walk(
 /// # Errors
 /// As [`walk`]. Also when a page of `commit` does not match its checksum, unless redb would then go
 /// back to an earlier commit.
-pub fn walk_all(
+pub(crate) fn walk_all(
     header: &Header,
     commit: &Commit,
     scope: Scope,
@@ -161,7 +161,7 @@ pub fn walk_all(
 }
 
 /// The numbers of the pages that `page` refers to, in key order; none if it is not a branch.
-pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
+pub(crate) fn children(page: &[u8]) -> impl Iterator<Item = u64> {
     let children = match page.first() {
         Some(&BRANCH) => count(page) + 1,
         _ => 0,
@@ -171,7 +171,7 @@ pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
 
 /// Bytes of the longest page that `page` refers to; 0 if it is not a branch.
 #[must_use]
-pub fn longest_child(page: &[u8]) -> u64 {
+pub(crate) fn longest_child(page: &[u8]) -> u64 {
     let lengths = children(page).map(|number| PAGE_BYTES << page_order(number));
     lengths.max().unwrap_or(0)
 }
@@ -182,7 +182,7 @@ pub fn longest_child(page: &[u8]) -> u64 {
 ///
 /// # Errors
 /// As [`walk`], and when a page does not match its checksum.
-pub fn walk_to_leaves(
+pub(crate) fn walk_to_leaves(
     commit: &Commit,
     layout: Layout,
     name: &str,

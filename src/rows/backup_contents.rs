@@ -11,15 +11,15 @@ pub(crate) const CONTENTS_KEY: &str = "backup_contents";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     /// When the backup was made, RFC 3339, UTC.
-    pub made_at: String,
+    pub(crate) made_at: String,
     /// How many keys.
     pub keys: u64,
     /// XXH3-128 of all pairs.
     pub checksum: String,
     /// XXH3-128 of the records of idempotent writes.
-    pub idempotency_checksum: String,
+    pub(crate) idempotency_checksum: String,
     /// XXH3-128 of the metadata and the ttls, without this summary.
-    pub metadata_checksum: String,
+    pub(crate) metadata_checksum: String,
     /// The cluster's id, as the node reported it; `None` if the node reported none. The id is saved
     /// because a single node that runs on data of an older release lacks it in its state machine.
     #[serde(default)]
@@ -28,9 +28,7 @@ pub struct Contents {
 
 /// Removes the summary of a backup from the metadata and returns it. Returns `None` if there is no
 /// summary, or if it cannot be decoded, as may happen when a later release wrote it.
-pub fn take_contents(
-    records: &mut BTreeMap<String, Vec<u8>>,
-) -> Option<Contents> {
+pub(crate) fn take_contents(records: &mut BTreeMap<String, Vec<u8>>) -> Option<Contents> {
     let text = records.remove(CONTENTS_KEY)?;
     serde_json::from_slice(&text).ok()
 }

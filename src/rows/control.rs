@@ -82,7 +82,7 @@ impl<O: ?Sized> Clone for StepControl<'_, O> {
 }
 
 /// The control of a copy, which knows nothing of a migration's other steps.
-pub type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
+pub(crate) type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
 
 impl CopyControl<'_> {
     /// For a copy without an observer, such as a snapshot that is made while the node serves.

@@ -24,7 +24,11 @@ pub(crate) struct Expected<'a> {
 
 impl Expected<'_> {
     /// Compares the number of rows, and reports it to the observer if it matches.
-    pub(crate) fn compare_count(&self, found: u64, control: &CopyControl<'_>) -> Result<(), TargetError> {
+    pub(crate) fn compare_count(
+        &self,
+        found: u64,
+        control: &CopyControl<'_>,
+    ) -> Result<(), TargetError> {
         let wanted = self.read.rows_digest.rows;
         if found != wanted {
             return Err(TargetError::Count { wanted, found });

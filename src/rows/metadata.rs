@@ -5,13 +5,13 @@ use std::path::Path;
 
 use time::OffsetDateTime;
 
+use super::backup_contents::{Contents, take_contents};
 use super::read_error::SourceError;
-use crate::model::checksum::{CHECKSUM, Checksum, RowSum};
+use crate::model::checksum::{CHECKSUM, RowChecksum, RowSum};
 use crate::model::digest::{Digester, RowsDigest};
 use crate::model::expiry::{self, Expiries};
 use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use crate::model::{log_records, rfc3339};
-use super::backup_contents::{Contents, take_contents};
 
 /// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Metadata {
     /// is not in `records`, so that a copy does not inherit it.
     pub backup: Option<Contents>,
     /// The keys with a ttl, which every copy needs. [`new`](Self::new) leaves it empty.
-    pub expiries: Expiries,
+    pub(crate) expiries: Expiries,
 }
 
 impl Metadata {
@@ -111,9 +111,9 @@ impl Metadata {
         log_records::stored_index(record.map(Vec::as_slice))
     }
 
-    pub(crate) fn checksum(&self) -> Checksum {
+    pub(crate) fn checksum(&self) -> RowChecksum {
         let record = self.records.get(CHECKSUM).map(Vec::as_slice);
-        Checksum::of(record, self.last_applied)
+        RowChecksum::of(record, self.last_applied)
     }
 
     /// The sum of a whole state machine, from the sum of its pairs and idempotent writes.
@@ -131,7 +131,7 @@ impl Metadata {
 
     /// The checksum record for a copy with these `rows`.
     pub(crate) fn checksum_for(&self, rows: RowSum) -> Vec<u8> {
-        Checksum::whole(self.last_applied, self.sum_with(rows)).encode()
+        RowChecksum::whole(self.last_applied, self.sum_with(rows)).encode()
     }
 
     /// Fails if the file at `path` has a checksum, and its `rows` do not match it.
@@ -153,7 +153,11 @@ impl Metadata {
     ///
     /// # Errors
     /// [`SourceError::CorruptRows`].
-    pub fn require_intact_backup(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
+    pub(crate) fn require_intact_backup(
+        &self,
+        path: &Path,
+        found: &Contents,
+    ) -> Result<(), SourceError> {
         let Some(saved) = &self.backup else {
             return Ok(());
         };
@@ -167,7 +171,7 @@ impl Metadata {
         }
         Err(SourceError::CorruptRows {
             path: path.to_owned(),
-            complaint: format!(
+            defect: format!(
                 "it was made at {}, and its contents have changed since",
                 saved.made_at
             ),

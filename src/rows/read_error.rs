@@ -77,7 +77,7 @@ pub enum SourceError {
     },
     /// Its content is corrupt.
     #[error("{} is corrupt and was left as it is", path.display())]
-    Damaged {
+    Corrupt {
         /// The source.
         path: PathBuf,
         /// What redb, or the check of its trees, found.
@@ -89,7 +89,7 @@ pub enum SourceError {
          would silently lose that commit; the file was left as it is",
         path.display()
     )]
-    LastCommitDamaged {
+    LastCommitCorrupt {
         /// The source.
         path: PathBuf,
         /// The commit that would be lost.
@@ -104,26 +104,26 @@ pub enum SourceError {
         source: Unsortable,
     },
     /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
-    #[error("{} is corrupt: {complaint}", path.display())]
+    #[error("{} is corrupt: {defect}", path.display())]
     CorruptRows {
         /// The source.
         path: PathBuf,
         /// The first complaint.
-        complaint: String,
+        defect: String,
     },
     /// It is a database, but does not have the backend or the tables that Aspen expects.
-    #[error("{} is no Aspen {wanted}: {why}", path.display())]
+    #[error("{} is no Aspen {wanted}: {reason}", path.display())]
     WrongContent {
         /// The source.
         path: PathBuf,
         /// What it should be.
         wanted: &'static str,
         /// What is missing or unexpected.
-        why: String,
+        reason: String,
     },
     /// A record of the metadata or of an idempotent write is corrupt, or is of a later release.
     #[error("{} {}", path.display(), match source {
-        RecordError::Damaged { .. } => "is corrupt",
+        RecordError::Corrupt { .. } => "is corrupt",
         RecordError::Encode { .. } => "cannot be used",
         RecordError::LaterRelease { .. } => "was written by a later release",
     })]
@@ -198,20 +198,14 @@ pub enum Unsortable {
     Io(#[from] io::Error),
 }
 
-
-
 impl SourceError {
     /// Corruption of a state machine of either backend, which `defect` describes.
     pub(crate) fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
         Self::CorruptRows {
             path: path.to_owned(),
-            complaint: defect.to_string(),
+            defect: defect.to_string(),
         }
     }
-
-
-
-
 
     /// The error of an engine's module that this error wraps, if it has the type `E`.
     pub(crate) fn engine<E: std::error::Error + 'static>(&self) -> Option<&E> {
@@ -229,7 +223,6 @@ impl SourceError {
         }
     }
 
-
     /// The source that the error is about. `None` for a stop, and for the variants that only wrap
     /// another error, even if that error names a file.
     #[must_use]
@@ -238,16 +231,16 @@ impl SourceError {
             Self::Missing(path)
             | Self::InUse(path)
             | Self::Changed(path)
-| Self::LaterLegacy(path)
-| Self::SqliteForRedb(path)
+            | Self::LaterLegacy(path)
+            | Self::SqliteForRedb(path)
             | Self::HotJournal { path, .. }
             | Self::BehindItsLog { path, .. }
             | Self::Read { path, .. }
             | Self::NotADatabase { path, .. }
             | Self::Header { path, .. }
             | Self::FileFormat { path, .. }
-            | Self::Damaged { path, .. }
-            | Self::LastCommitDamaged { path, .. }
+            | Self::Corrupt { path, .. }
+            | Self::LastCommitCorrupt { path, .. }
             | Self::Unsortable { path, .. }
             | Self::CorruptRows { path, .. }
             | Self::WrongContent { path, .. }
@@ -270,5 +263,3 @@ impl SourceError {
         }
     }
 }
-
-

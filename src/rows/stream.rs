@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 
 use super::control::CopyControl;
 use super::read_error::SourceError;
-use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::model::digest::{Digester, RowBatch, RowsDigest};
 use crate::model::idempotency;
 use crate::os::{threads, throttle};
+use crate::rows::sink::StopScan;
 
 /// A batch is sent when it holds this many bytes: large enough that passing it between threads
 /// costs almost nothing, small enough to stay in the processor's cache.
@@ -22,7 +22,7 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of full batches that wait for the writer.
 const MAX_WAITING_BATCHES: usize = 4;
 /// Maximum number of rows in the sample (the guide's number).
-pub const SAMPLE_KEYS: u64 = 100;
+pub(crate) const SAMPLE_KEYS: u64 = 100;
 
 /// What a batch holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ const INDEX_BYTES: usize = size_of::<u64>();
 
 /// The receiving end: rows in key order, until the source is exhausted or
 /// fails; then idempotent writes in the order of the Raft log.
-pub struct Feed {
+pub(crate) struct Feed {
     full: Receiver<(BatchContents, RowBatch)>,
     empty: Sender<RowBatch>,
     table: BatchContents,
@@ -79,7 +79,7 @@ impl Feed {
     }
 
     /// Moves to the next row; false when there is none.
-    pub fn advance(&mut self) -> bool {
+    pub(crate) fn advance(&mut self) -> bool {
         self.row += 1;
         while self.row >= self.batch.len() {
             throttle::rest();
@@ -102,13 +102,13 @@ impl Feed {
 
     /// The current row, key and value, in UTF-8.
     #[must_use]
-    pub fn row(&self) -> Option<(&[u8], &[u8])> {
+    pub(crate) fn row(&self) -> Option<(&[u8], &[u8])> {
         self.batch.get(self.row)
     }
 
     /// Moves to the next idempotent write, and returns the index of its entry, the client's key in
     /// UTF-8, and its record. Call it only after [`advance`](Self::advance) has returned false.
-    pub fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
+    pub(crate) fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
         self.table = BatchContents::Idempotency;
         while self.pairs_only && self.advance() {}
         if !self.advance() {
@@ -122,20 +122,20 @@ impl Feed {
 
 /// What was read while copying.
 #[derive(Debug, Default)]
-pub struct ReadSummary {
+pub(crate) struct ReadSummary {
     /// The digest of all rows.
-    pub rows_digest: RowsDigest,
+    pub(crate) rows_digest: RowsDigest,
     /// The digest of all keys, each as a row without a value: what an index holds.
-    pub keys_digest: RowsDigest,
+    pub(crate) keys_digest: RowsDigest,
     /// The digest of all idempotent writes.
-    pub idempotency_digest: RowsDigest,
+    pub(crate) idempotency_digest: RowsDigest,
     /// At most [`SAMPLE_KEYS`] rows, spread evenly over the key range.
     pub sample: Vec<SampledRow>,
 }
 
 /// A row that the verification looks up by its key, as a node would, besides comparing all rows in a scan.
 #[derive(Debug)]
-pub struct SampledRow {
+pub(crate) struct SampledRow {
     /// Its number in key order, from 1.
     pub number: u64,
     /// Its key.
@@ -143,7 +143,6 @@ pub struct SampledRow {
     /// The hash of the key and the value, which may be too large to keep.
     pub(crate) hash: RowSum,
 }
-
 
 /// Streams the output of `scan` into `write`: all rows in key order, then all idempotent writes in
 /// the order of the Raft log. `rows` is the expected number of pairs. It is used only to report progress

@@ -31,15 +31,15 @@ pub enum TargetError {
     Open(EngineError),
     /// The copy fails a check of its structure, or a copied Raft log differs from its source.
     #[error(
-        "the copy {} is corrupt: {complaint}; check the disk, then try again. The copy is not used, and \
+        "the copy {} is corrupt: {defect}; check the disk, then try again. The copy is not used, and \
          its source is unchanged. If this happens again, report it as a bug",
         path.display()
     )]
-    Damaged {
+    Corrupt {
         /// The temporary file.
         path: PathBuf,
         /// The first complaint.
-        complaint: String,
+        defect: String,
     },
     /// The copy has more or fewer rows than the source.
     #[error(
@@ -94,11 +94,10 @@ pub enum TargetError {
 }
 
 impl TargetError {
-
     pub(crate) fn corrupt(path: &Path, defect: impl Into<String>) -> Self {
-        Self::Damaged {
+        Self::Corrupt {
             path: path.to_owned(),
-            complaint: defect.into(),
+            defect: defect.into(),
         }
     }
 
@@ -126,23 +125,23 @@ mod tests {
         assert_eq!(error.exit(), Exit::TemporaryFailure);
     }
 
-#[test]
-fn a_mismatch_is_a_data_error_and_names_no_key() {
-    let (wanted, found) = (1234, 1233);
-    let count = TargetError::Count { wanted, found };
-    assert!(count.to_string().starts_with("Key count mismatch: "));
-    assert_eq!(count.exit().code(), 65);
-    let (number, key) = (7, "secret".to_owned());
-    let value = TargetError::Value { number, key };
-    assert!(value.to_string().starts_with("Value mismatch for key "));
-    assert!(!value.to_string().contains("secret"), "logs hold no keys");
-    assert_eq!(value.exit().code(), 65);
-    // An I/O error, not a data error: the next attempt may succeed.
-    let sqlite = TargetError::Engine {
-        operation: "read back",
-        path: "copy".into(),
-        source: "no such query".into(),
-    };
-    assert_eq!(sqlite.exit().code(), 74);
-}
+    #[test]
+    fn a_mismatch_is_a_data_error_and_names_no_key() {
+        let (wanted, found) = (1234, 1233);
+        let count = TargetError::Count { wanted, found };
+        assert!(count.to_string().starts_with("Key count mismatch: "));
+        assert_eq!(count.exit().code(), 65);
+        let (number, key) = (7, "secret".to_owned());
+        let value = TargetError::Value { number, key };
+        assert!(value.to_string().starts_with("Value mismatch for key "));
+        assert!(!value.to_string().contains("secret"), "logs hold no keys");
+        assert_eq!(value.exit().code(), 65);
+        // An I/O error, not a data error: the next attempt may succeed.
+        let sqlite = TargetError::Engine {
+            operation: "read back",
+            path: "copy".into(),
+            source: "no such query".into(),
+        };
+        assert_eq!(sqlite.exit().code(), 74);
+    }
 }

@@ -29,7 +29,7 @@ pub struct NodeArguments {
     legacy_flags: LegacyFlags,
     /// Print the effective configuration and where each value comes from, and exit
     #[arg(long)]
-    pub check_config: bool,
+    pub(crate) check_config: bool,
     /// Check the data directory and print what a start would do, or why it would fail; change
     /// nothing
     #[arg(long, conflicts_with = "check_config")]

@@ -47,7 +47,6 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::progress::{ProgressSinks, StartStage};
-use crate::config::values::Backend;
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 use self::start_checks::check_manual_start;
@@ -55,7 +54,8 @@ pub(crate) use self::start_checks::dry_run_result::DryRunResult;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
 use crate::config::LoadedConfig;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
+use crate::config::values::Backend;
 use crate::fs::names::DataDir;
 use crate::http::AppState;
 use crate::migration::MigrationOptions;
@@ -103,7 +103,7 @@ impl Lifecycle {
         }
     }
 
-    fn settings(&self) -> &Sections {
+    fn settings(&self) -> &Settings {
         &self.configuration.loaded.settings
     }
 

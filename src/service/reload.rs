@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{NodeArguments, api_protection, own_credentials};
 use crate::config::LoadedConfig;
-use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
+use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Settings};
 use crate::config::values::Protection;
 use crate::fs::{durable, names};
 use crate::http::ListenerAccess;
@@ -314,12 +314,12 @@ impl Configuration {
     }
 }
 
-fn keys_closed_file(settings: &Sections) -> PathBuf {
+fn keys_closed_file(settings: &Settings) -> PathBuf {
     settings.node.data_dir.join(names::KEYS_CLOSED)
 }
 
 /// Warns about certificates in use that have come close to expiry while the node ran.
-pub(super) fn warn_of_expiry(settings: &Sections) {
+pub(super) fn warn_of_expiry(settings: &Settings) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
     let http_certificate =
         http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));

@@ -16,7 +16,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::http::NodePhase;
-use crate::migration::live::Begun;
+use crate::migration::live::StorageToOpen;
 use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::system_resources::sigbus;
 use crate::os::threads;
@@ -136,8 +136,8 @@ impl Lifecycle {
     }
 
     /// Gives the API what it reports about the last migration and about the members.
-    fn fill_app_state(&self, to_open: &Begun) {
-        if let Begun::Prepared(prepared) = to_open
+    fn fill_app_state(&self, to_open: &StorageToOpen) {
+        if let StorageToOpen::Prepared(prepared) = to_open
             && let Some(record) = &prepared.record
         {
             self.app_state.set_migration(record.clone());
@@ -251,8 +251,8 @@ fn open_state_machine(
 ) -> Result<OpenStorage, StorageError> {
     private_files::close_data(dir);
     let state_machine = match files.to_open {
-        Begun::Prepared(prepared) => store::open(&prepared, pool_size)?,
-        Begun::Live(source) => Arc::new(StateMachine::open_live(*source, dir, pool_size)?),
+        StorageToOpen::Prepared(prepared) => store::open(&prepared, pool_size)?,
+        StorageToOpen::Live(source) => Arc::new(StateMachine::open_live(*source, dir, pool_size)?),
     };
     Ok(OpenStorage {
         backend: state_machine.backend(),

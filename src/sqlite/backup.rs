@@ -17,8 +17,8 @@ use std::path::Path;
 use rusqlite::OpenFlags;
 
 use super::OpenError;
-use crate::rows::backup_contents::{CONTENTS_KEY, Contents};
 use super::vfs::{checked_pages, page_checksum};
+use crate::rows::backup_contents::{CONTENTS_KEY, Contents};
 
 /// The application id of a backup.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
@@ -29,7 +29,7 @@ const APPLICATION_ID_OFFSET: u64 = 68;
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn mark(file: &File) -> io::Result<()> {
+pub(crate) fn mark(file: &File) -> io::Result<()> {
     file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)?;
     let mut page = [0; page_checksum::PAGE_BYTES];
     if file.read_exact_at(&mut page, 0).is_ok() && page_checksum::is_kept(&page) {
@@ -43,7 +43,7 @@ pub fn mark(file: &File) -> io::Result<()> {
 ///
 /// # Errors
 /// When it cannot be read. A file that is too short for a mark counts as unmarked.
-pub fn is_marked(file: &File) -> io::Result<bool> {
+pub(crate) fn is_marked(file: &File) -> io::Result<bool> {
     let mut found = [0; APPLICATION_ID.len()];
     match file.read_exact_at(&mut found, APPLICATION_ID_OFFSET) {
         Ok(()) => Ok(found == APPLICATION_ID),
@@ -52,12 +52,11 @@ pub fn is_marked(file: &File) -> io::Result<bool> {
     }
 }
 
-
 /// Writes `contents` into the backup at `path`. No connection may have the backup open.
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
+pub(crate) fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
     let written = (|| {
         let connection = super::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         checked_pages::write_checksums(&connection)?;
@@ -72,4 +71,3 @@ pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError>
     })();
     written.map_err(OpenError::sqlite(path))
 }
-

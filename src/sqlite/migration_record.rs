@@ -17,7 +17,8 @@ pub(crate) fn insert(
         "INSERT INTO aspen_migrations VALUES (?1, ?2, ?3, ?4)",
         (id, completed_at, source_fingerprint, json(record)?),
     )?;
-    let is_blocked = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
+    let is_blocked =
+        connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
     if is_blocked {
         return Err(rusqlite::Error::SqliteFailure(
             ffi::Error::new(ffi::SQLITE_BUSY),
@@ -28,11 +29,16 @@ pub(crate) fn insert(
 }
 
 /// Replaces the record `id` in a database that is in use already.
-pub(crate) fn update(connection: &Connection, id: &str, record: &impl Serialize) -> rusqlite::Result<()> {
+pub(crate) fn update(
+    connection: &Connection,
+    id: &str,
+    record: &impl Serialize,
+) -> rusqlite::Result<()> {
     let update = "UPDATE aspen_migrations SET record = ?2 WHERE id = ?1";
     connection.execute(update, (id, json(record)?)).map(drop)
 }
 
 fn json(record: &impl Serialize) -> rusqlite::Result<String> {
-    serde_json::to_string(record).map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
+    serde_json::to_string(record)
+        .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
 }

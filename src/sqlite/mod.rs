@@ -9,20 +9,20 @@
 //! A write copies each page that it changes in full, first to the write-ahead log and later to the
 //! database. So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 
-pub mod backup;
+pub(crate) mod backup;
 pub(crate) mod build;
 pub(crate) mod expiry;
+pub(crate) mod migration_record;
 pub(crate) mod pages;
 pub(crate) mod pair_spool;
 pub(crate) mod read;
 mod row_errors;
-pub(crate) mod migration_record;
 pub(crate) mod salvage;
-pub mod schema;
+pub(crate) mod schema;
 pub(crate) mod tree_check;
 pub(crate) mod trees;
-pub mod vfs;
-pub mod wal_matches_database;
+pub(crate) mod vfs;
+pub(crate) mod wal_matches_database;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,25 +39,25 @@ use crate::fs::names::with_suffix;
 use crate::fs::{durable, shell_quote};
 use crate::model::raft_metadata::MetadataSize;
 use crate::os::exit::Exit;
-use crate::os::system_resources::{Exhausted, cure};
+use crate::os::system_resources::{Exhausted, remedy};
 
 /// Keys and values.
-pub const KV: &str = "state_machine_kv";
+pub(crate) const KV: &str = "state_machine_kv";
 /// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it.
-pub const META: &str = "state_machine_meta";
+pub(crate) const META: &str = "state_machine_meta";
 /// Snapshots that a legacy node took; nothing reads them any more.
-pub const SNAPSHOTS: &str = "snapshots";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// One row for each migration that made this file.
-pub const MIGRATIONS: &str = "aspen_migrations";
+pub(crate) const MIGRATIONS: &str = "aspen_migrations";
 /// One row for each idempotent write that is remembered, by the index of its entry.
-pub const IDEMPOTENCY: &str = "aspen_idempotency";
+pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
 
 /// Bytes of a page in the files that we make, as in legacy ones.
-pub const PAGE_BYTES: u32 = 4096;
+pub(crate) const PAGE_BYTES: u32 = 4096;
 /// Maximum bytes of a row (`SQLITE_MAX_LENGTH` as SQLite ships).
-pub const MAX_ROW_BYTES: u64 = 1_000_000_000;
+pub(crate) const MAX_ROW_BYTES: u64 = 1_000_000_000;
 /// Bytes that a row may need in addition to its key and value.
-pub const ROW_OVERHEAD_BYTES: u64 = 32;
+pub(crate) const ROW_OVERHEAD_BYTES: u64 = 32;
 
 /// The byte of the header that says how the file is written: with a rollback journal, or in WAL mode.
 pub(crate) const WRITE_VERSION_AT: usize = 18;
@@ -97,7 +97,6 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 pub(crate) const SEARCH_INDEX: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
-
 /// What a message says in place of a remedy for [`OpenError::Foreign`].
 pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
 
@@ -105,7 +104,7 @@ pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The file is missing, is not a regular file, or its permissions deny access.
-    #[error("Failed to open SQLite database {}; {}", path.display(), cure(source, "check that it exists and that this user may read and write it and its directory (ls -l)"))]
+    #[error("Failed to open SQLite database {}; {}", path.display(), remedy(source, "check that it exists and that this user may read and write it and its directory (ls -l)"))]
     File {
         /// The database.
         path: PathBuf,
@@ -166,7 +165,7 @@ pub enum OpenError {
 /// What to do about a file that SQLite refuses.
 fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
     if is_full(error) {
-        return Exhausted::last_sqlite_shortage().cure();
+        return Exhausted::last_sqlite_shortage().remedy();
     }
     if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_SHMMAP) {
         return "its file system cannot map files into the memory of several processes: move the data \
@@ -187,14 +186,14 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
             "another process uses it: stop that process, then try again"
         }
         Some(SystemIoFailure) => "check the disk and the space on it (df -h)",
-        Some(OutOfMemory) => Exhausted::Memory.cure(),
+        Some(OutOfMemory) => Exhausted::Memory.remedy(),
         _ => "the file is corrupt or not a database",
     }
 }
 
 /// Whether the error means a lack of space of any kind: see [`crate::os::system_resources`].
 #[must_use]
-pub fn is_full(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         match error.extended_code.get() {
             // The write-ahead log's index (`-shm`) has its own error code for a full disk.
@@ -346,7 +345,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
 ///
 /// # Errors
 /// When SQLite cannot open it.
-pub fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+pub(crate) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(file_name(path), flags, vfs::vfs())?;
     harden(&connection)?;
@@ -356,7 +355,7 @@ pub fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
 /// Makes `path` absolute. Otherwise SQLite would read `file:x.db` as a URI, and `:memory:` as an
 /// in-memory database.
 #[must_use]
-pub fn file_name(path: &Path) -> PathBuf {
+pub(crate) fn file_name(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| Path::new(".").join(path))
 }
 
@@ -365,7 +364,7 @@ pub fn file_name(path: &Path) -> PathBuf {
 ///
 /// # Errors
 /// When SQLite refuses a setting.
-pub fn harden(connection: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn harden(connection: &Connection) -> rusqlite::Result<()> {
     for (setting, on) in [
         (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
         (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
@@ -382,7 +381,7 @@ pub fn harden(connection: &Connection) -> rusqlite::Result<()> {
 ///
 /// # Errors
 /// When SQLite refuses.
-pub fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     connection.pragma_update(None, "journal_mode", "OFF")?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
@@ -394,7 +393,7 @@ pub fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
 ///
 /// # Errors
 /// When SQLite cannot open or read it.
-pub fn recover(path: &Path) -> Result<(), OpenError> {
+pub(crate) fn recover(path: &Path) -> Result<(), OpenError> {
     let recovered = (|| {
         let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
@@ -421,7 +420,7 @@ fn configure(connection: &Connection, access: Access) -> rusqlite::Result<()> {
 ///
 /// # Errors
 /// When one is missing or the schema cannot be read.
-pub fn require_tables(connection: &Connection, path: &Path) -> Result<(), OpenError> {
+pub(crate) fn require_tables(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     for table in [KV, META] {
         let found = has_table(connection, table).map_err(OpenError::sqlite(path))?;
         if !found {
@@ -438,7 +437,7 @@ pub fn require_tables(connection: &Connection, path: &Path) -> Result<(), OpenEr
 ///
 /// # Errors
 /// When the schema cannot be read.
-pub fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+pub(crate) fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     connection
         .prepare_cached("SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = ?1")?
         .query_row([table], |row| row.get::<_, i64>(0))
@@ -463,7 +462,7 @@ pub(crate) fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<O
 ///
 /// # Errors
 /// When the table cannot be read, or is larger than any node makes it.
-pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
+pub(crate) fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
     let mut select = connection.prepare_cached("SELECT key, value FROM state_machine_meta")?;
     let mut size = MetadataSize::default();
     let rows = select.query_map([], |row| {
@@ -485,7 +484,7 @@ pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Ve
 ///
 /// # Errors
 /// When the table cannot be read. A missing table is not an error.
-pub fn scan_idempotency<E>(
+pub(crate) fn scan_idempotency<E>(
     connection: &Connection,
     mut sink: impl FnMut(u64, &str, &[u8]) -> Result<(), E>,
 ) -> rusqlite::Result<()> {
@@ -509,6 +508,6 @@ pub fn scan_idempotency<E>(
 /// by 256 each time that it returns to its snapshot, so an index may exceed `i64::MAX`. The order
 /// stays, unless the rows of one table lie on both sides of that number.
 #[must_use]
-pub fn log_index(index: u64) -> i64 {
+pub(crate) fn log_index(index: u64) -> i64 {
     index.cast_signed()
 }

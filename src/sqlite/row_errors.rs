@@ -12,7 +12,10 @@ use crate::rows::write_error::TargetError;
 
 impl From<OpenError> for EngineError {
     fn from(error: OpenError) -> Self {
-        Self { exit: error.exit(), cause: error.into() }
+        Self {
+            exit: error.exit(),
+            cause: error.into(),
+        }
     }
 }
 
@@ -30,13 +33,16 @@ impl From<OpenError> for TargetError {
 
 impl From<SqliteError> for SourceError {
     fn from(error: SqliteError) -> Self {
-        Self::Engine(EngineError { exit: error.exit(), cause: error.into() })
+        Self::Engine(EngineError {
+            exit: error.exit(),
+            cause: error.into(),
+        })
     }
 }
 
 impl TargetError {
     /// Adds the operation and the file to a SQLite error. A copy that SQLite finds malformed is
-    /// [`Self::Damaged`]. Call the result on the thread that got the error.
+    /// [`Self::Corrupt`]. Call the result on the thread that got the error.
     pub(crate) fn sqlite(
         operation: &'static str,
         path: &Path,
@@ -51,7 +57,7 @@ impl TargetError {
             Self::Engine {
                 operation,
                 path: path.to_owned(),
-source: source.into(),
+                source: source.into(),
             }
         }
     }

@@ -168,10 +168,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     let encoding = connection.query_row("PRAGMA encoding", [], |row| row.get::<_, String>(0));
     let encoding = encoding.map_err(failed)?;
     if encoding != "UTF-8" {
-        return foreign(
-            format!("text in {encoding}"),
-            None,
-        );
+        return foreign(format!("text in {encoding}"), None);
     }
     let unknown = unknown_objects(connection).map_err(failed)?;
     if unknown.is_empty() {

@@ -44,7 +44,7 @@ const WAL_HEADERS_BYTES: usize = 32 + 24;
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
+pub(crate) fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
     let mut bytes = [0; WAL_HEADERS_BYTES + OFFSET + 4];
     match wal.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -65,7 +65,7 @@ pub fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
 ///
 /// # Errors
 /// When the file cannot be read, or is too short to have a count.
-pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
+pub(crate) fn count_in_file(database: &File) -> io::Result<Option<u32>> {
     let mut header = [0; OFFSET + 4];
     database.read_exact_at(&mut header, 0)?;
     let count = header.last_chunk().copied().map(u32::from_be_bytes);
@@ -76,7 +76,7 @@ pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
 ///
 /// # Errors
 /// When SQLite cannot read it, or it is corrupt.
-pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
+pub(crate) fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
     const SELECT: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
     let mut select = connection.prepare_cached(SELECT)?;
     let last = select.query_row([raft_metadata::LAST_APPLIED], |row| {
@@ -92,7 +92,7 @@ pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> 
 ///
 /// # Errors
 /// When SQLite cannot read it, or it is corrupt.
-pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
+pub(crate) fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
     // Return the larger of the two numbers, so that the recorded count never decreases, even if
@@ -111,7 +111,7 @@ pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
 ///
 /// # Errors
 /// When SQLite cannot read or write it.
-pub fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
+pub(crate) fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
     let count = count_seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())?;
     Ok(count)
@@ -121,7 +121,7 @@ pub fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<
 /// `highest` is the highest count that was written to a WAL. A `before` of 0 means that the file
 /// had no count.
 #[must_use]
-pub fn is_between(before: u32, count: u32, highest: u32) -> bool {
+pub(crate) fn is_between(before: u32, count: u32, highest: u32) -> bool {
     count == before || ((before == 0 || is_at_most(before, count)) && is_at_most(count, highest))
 }
 
@@ -129,7 +129,7 @@ pub fn is_between(before: u32, count: u32, highest: u32) -> bool {
 /// the database alone, and in the database with its WAL. If the WAL adds no entries, the count at
 /// its beginning is not checked.
 #[must_use]
-pub fn belong_together(at_wal_start: Option<u32>, in_database: u32, with_wal: u32) -> bool {
+pub(crate) fn belong_together(at_wal_start: Option<u32>, in_database: u32, with_wal: u32) -> bool {
     is_at_most(in_database, with_wal)
         && at_wal_start
             .is_none_or(|beginning| in_database == with_wal || is_at_most(beginning, in_database))

@@ -8,11 +8,11 @@ use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 
 /// What applying an entry did. Unless its outcome is [`Outcome::Done`], no key has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Effect {
+pub(crate) struct Effect {
     /// The response for the client.
     pub outcome: Outcome,
     /// The positions, among the keys to remove, of those that were not removed; ascending.
-    pub not_removed: Vec<usize>,
+    pub(crate) not_removed: Vec<usize>,
 }
 
 impl From<Outcome> for Effect {

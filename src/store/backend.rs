@@ -7,11 +7,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::compaction::ReadLog;
-use crate::config::values::Backend;
 use super::digest::Digesting;
 use super::disk_reserve::PageGauge;
 use super::running_checksum::Correction;
-use super::{Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError};
+use super::{
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError,
+};
+use crate::config::values::Backend;
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
 use crate::model::idempotency::Recollection;
@@ -19,7 +21,8 @@ use crate::model::raft_metadata::LogId;
 use crate::rows::metadata::Metadata;
 
 /// Work that reads all data in one read transaction.
-pub(super) type FullScan<'a> = &'a mut dyn FnMut(&dyn ReadSnapshot) -> Result<StateDigests, StorageError>;
+pub(super) type FullScan<'a> =
+    &'a mut dyn FnMut(&dyn ReadView) -> Result<StateDigests, StorageError>;
 
 /// SQLite, redb or memory.
 pub(super) trait StorageBackend: Send + Sync {
@@ -69,7 +72,7 @@ pub(super) trait BackendWal {
 }
 
 /// All data at one moment.
-pub(super) trait ReadSnapshot {
+pub(super) trait ReadView {
     /// With the ttls.
     fn metadata(&self) -> Result<Metadata, StorageError>;
     /// See [`drop_stale`](crate::fs::page_cache::drop_stale).

@@ -27,10 +27,10 @@ const MAX_ROUNDS: usize = 8;
 pub(crate) type ChangedRecords = [(&'static str, Vec<u8>)];
 
 /// Reads the entries in a range from the Raft log, up to about so many bytes; or says why not.
-pub type ReadLog<'a> = &'a dyn Fn(Range<u64>, u64) -> Result<Vec<Entry>, String>;
+pub(crate) type ReadLog<'a> = &'a dyn Fn(Range<u64>, u64) -> Result<Vec<Entry>, String>;
 
 /// A copy of the state machine that follows the Raft log.
-pub(crate) struct Follower<'a> {
+pub(crate) struct Replayer<'a> {
     /// What the copy has applied.
     pub(crate) applied: Applied,
     /// The caller keeps it from being purged.
@@ -38,7 +38,7 @@ pub(crate) struct Follower<'a> {
     pub(crate) stop: &'a AtomicBool,
 }
 
-impl Follower<'_> {
+impl Replayer<'_> {
     /// Step 2. `round` catches up with the state machine, and returns the bytes that this took.
     pub(super) fn approach(
         &mut self,

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::StateDigests;
 use crate::datafile::reader::Source;
-use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::model::digest::{Digester, RowBatch};
 use crate::model::{expiry, idempotency};
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::StopScan;
 
 /// How a node runs a [scrub](super::StateMachine::scrub).
 #[non_exhaustive]

@@ -23,9 +23,9 @@ use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::StorageError;
+use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
-use crate::fs::durable;
 use crate::model::entry::{Change, Entry, Payload, Request};
 use crate::os::threads::{self, NoThread};
 use crate::sqlite::PAGE_BYTES;
@@ -44,13 +44,13 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
     DecimalBytes(*free),
     DecimalBytes(*needed)
 )]
-pub struct NoSpace {
+pub(crate) struct NoSpace {
     /// The data directory.
     pub dir: PathBuf,
     /// Bytes free.
     pub free: u64,
     /// Bytes that must stay free.
-    pub needed: u64,
+    pub(crate) needed: u64,
 }
 
 /// The space of a file system, in bytes.
@@ -59,14 +59,14 @@ pub struct Free {
     /// Free for users other than root.
     pub free: u64,
     /// What must stay free: with less, writes that add data are refused.
-    pub reserved: u64,
+    pub(crate) reserved: u64,
     /// The total size.
-    pub size: u64,
+    pub(crate) size: u64,
 }
 
 /// The pages of a state machine as of its last commit, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pages {
+pub(crate) struct Pages {
     /// All pages. A checkpoint makes the file this long.
     pub(super) all: u64,
     /// The pages that hold nothing, and are used before the file grows.
@@ -79,7 +79,7 @@ pub struct Pages {
 }
 
 /// Reads the current [`Pages`], without access to the disk.
-pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
+pub(crate) type PageGauge = Box<dyn Fn() -> Pages + Send>;
 
 /// The space that a write may take.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ pub(crate) enum SpaceShortage {
 
 /// The space of writes that are under way. Drop it once they are applied.
 pub(crate) struct Claim<'a> {
-    space: &'a Space,
+    space: &'a SpaceAccount,
     bytes: u64,
     /// How many of the writes it is for, from the first on.
     pub(crate) writes: usize,
@@ -244,12 +244,12 @@ struct Ledger {
 
 /// The space of a data directory's file system, as it was a moment ago.
 #[derive(Debug)]
-pub struct Space {
+pub(crate) struct SpaceAccount {
     dir: DataDir,
     ledger: Mutex<Ledger>,
 }
 
-impl Space {
+impl SpaceAccount {
     /// Checks `dir` now, and then ten times a second until the returned value is dropped. `pages` are
     /// those of the state machine.
     ///
@@ -286,7 +286,7 @@ impl Space {
     ///
     /// # Errors
     /// When the file system has less than its reserve free.
-    pub fn check(&self) -> Result<(), NoSpace> {
+    pub(crate) fn check(&self) -> Result<(), NoSpace> {
         match self.ledger.lock().latest {
             Some(now) if now.is_full() => Err(self.no_space(&now, now.space.reserved)),
             _ => Ok(()),
@@ -383,14 +383,14 @@ impl Space {
 
     /// The directory.
     #[must_use]
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Whether at least twice the reserve is free; also true if the free space is unknown. A node
     /// needs this margin to take over as leader. With less, it would soon have to refuse writes.
     #[must_use]
-    pub fn is_ample(&self) -> bool {
+    pub(crate) fn is_ample(&self) -> bool {
         self.free()
             .is_none_or(|space| space.free >= 2 * space.reserved)
     }
@@ -398,7 +398,7 @@ impl Space {
     /// The result of the last query; `None` if the query failed, or the file system does not know
     /// its size.
     #[must_use]
-    pub fn free(&self) -> Option<Free> {
+    pub(crate) fn free(&self) -> Option<Free> {
         self.ledger.lock().latest.map(|now| now.space)
     }
 }

@@ -202,9 +202,10 @@ impl StorageError {
     /// errors and for every `SourceError`.
     pub(super) fn io(&self) -> Option<&io::Error> {
         match self {
-            Self::OpenRedb { source, .. }
-            | Self::Redb { source, .. } => open::io_error(source),
-            Self::Copy(TargetError::Engine { source, .. }) => open::io_error(source.downcast_ref()?),
+            Self::OpenRedb { source, .. } | Self::Redb { source, .. } => open::io_error(source),
+            Self::Copy(TargetError::Engine { source, .. }) => {
+                open::io_error(source.downcast_ref()?)
+            }
             Self::Open(OpenError::File { source, .. }) | Self::File { source, .. } => Some(source),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.io()),
             _ => None,
@@ -226,12 +227,11 @@ impl StorageError {
             | Self::Mounted(path)
             | Self::File { path, .. }
             | Self::NoRoom { dir: path, .. }
-            | Self::Copy(
-                TargetError::Engine { path, .. }
-                | TargetError::Damaged { path, .. },
-            ) => Some(path),
+            | Self::Copy(TargetError::Engine { path, .. } | TargetError::Corrupt { path, .. }) => {
+                Some(path)
+            }
             Self::Open(error) => Some(error.path()),
-Self::Copy(TargetError::Open(error)) => error.cause.downcast_ref().map(OpenError::path),
+            Self::Copy(TargetError::Open(error)) => error.cause.downcast_ref().map(OpenError::path),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.path()),
             Self::Source(error) | Self::Copy(TargetError::Source(error)) => error.path(),
             Self::Copy(_)
@@ -246,7 +246,7 @@ Self::Copy(TargetError::Open(error)) => error.cause.downcast_ref().map(OpenError
 
     /// The resource that was used up, for an error that [`is_full`](Self::is_full).
     #[must_use]
-    pub fn exhausted(&self) -> Exhausted {
+    pub(crate) fn exhausted(&self) -> Exhausted {
         let of_io = match self {
             Self::NoRoom { .. } => Some(Exhausted::Disk),
             _ => self.io().and_then(Exhausted::of),

@@ -27,7 +27,7 @@ pub(crate) enum Fault {
 impl StorageError {
     /// Whether the only cause is a lack of space: the same operation may succeed later.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.fault() == Some(Fault::Full)
     }
 
@@ -66,18 +66,18 @@ impl StorageError {
                 SqliteError::Read { source, .. } => {
                     return of_sqlite(source).filter(|fault| *fault != Fault::Full);
                 }
-                SqliteError::Row { row, column, found, .. } => format!("the {column} in row {row} is {found}"),
+                SqliteError::Row {
+                    row, column, found, ..
+                } => format!("the {column} in row {row} is {found}"),
             },
             Self::Redb { source, .. } | Self::OpenRedb { source, .. } => return of_redb(source),
             Self::Open(OpenError::NoTable { table, .. }) | Self::NoTable { table, .. } => {
                 format!("it has no table {table}")
             }
-            Self::Source(SourceError::CorruptRows { complaint, .. }) => {
-                complaint.replace('\n', " ")
-            }
-            Self::Record(error @ RecordError::Damaged { .. })
+            Self::Source(SourceError::CorruptRows { defect, .. }) => defect.replace('\n', " "),
+            Self::Record(error @ RecordError::Corrupt { .. })
             | Self::Source(SourceError::Record {
-                source: error @ RecordError::Damaged { .. },
+                source: error @ RecordError::Corrupt { .. },
                 ..
             }) => error.to_string(),
             _ => return None,

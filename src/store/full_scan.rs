@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::backend::{BackendFile, ReadSnapshot, StorageBackend};
+use super::backend::{BackendFile, ReadView, StorageBackend};
 use super::digest::{Digesting, Scrub};
 use super::running_checksum::Correction;
 use super::{StateDigests, StorageError};
@@ -15,77 +15,85 @@ use crate::rows::metadata::Metadata;
 const STEPS_PER_REST: u64 = 64;
 
 /// See [`StateMachine::digest`](super::StateMachine::digest).
-pub(super) fn digest(backend: &dyn StorageBackend, stop: &AtomicBool, on_view_taken: &mut dyn FnMut()) -> Result<StateDigests, StorageError> {
-        let stopped = || stop.load(Ordering::Relaxed) || backend.closing().load(Ordering::Relaxed);
-        backend.with_view(&mut |view| {
-            on_view_taken();
-            let metadata = view.metadata()?;
-            let read = read_whole(view, &metadata, &stopped);
-            // An interrupted read proves nothing.
-            if stopped() {
-return Err(StorageError::Closed);
+pub(super) fn digest(
+    backend: &dyn StorageBackend,
+    stop: &AtomicBool,
+    on_view_taken: &mut dyn FnMut(),
+) -> Result<StateDigests, StorageError> {
+    let stopped = || stop.load(Ordering::Relaxed) || backend.closing().load(Ordering::Relaxed);
+    backend.with_view(&mut |view| {
+        on_view_taken();
+        let metadata = view.metadata()?;
+        let read = read_whole(view, &metadata, &stopped);
+        // An interrupted read proves nothing.
+        if stopped() {
+            return Err(StorageError::Closed);
+        }
+        let (digests, rows) = read?;
+        if let Some(file) = backend.file() {
+            metadata.require_checksum(file.path(), rows)?;
+        }
+        Ok(digests)
+    })
 }
-let (digests, rows) = read?;
-            if let Some(file) = backend.file() {
-                metadata.require_checksum(file.path(), rows)?;
-            }
-            Ok(digests)
-        })
-    }
 
 /// See [`StateMachine::scrub`](super::StateMachine::scrub). `write_pause` tells how much the length of
 /// the write-ahead log slows writes at the moment.
-pub(super) fn scrub(backend: &dyn StorageBackend, scrub: Scrub<'_>, write_pause: &dyn Fn() -> Duration) -> Result<StateDigests, StorageError> {
-        let [done, total] = scrub.steps;
-        let stopped =
-            || scrub.stop.load(Ordering::Relaxed) || backend.closing().load(Ordering::Relaxed);
-        let rest = || {
-            // A long write-ahead log slows writes until the view ends, so rests would not help them.
-            if write_pause().is_zero() {
-                throttle::rest();
-            }
-            stopped()
-        };
-        let step = || {
-            let steps = done.fetch_add(1, Ordering::Relaxed);
-            if steps.is_multiple_of(STEPS_PER_REST) {
-                return rest();
-            }
-            stopped()
-        };
-        let check = |view: &dyn ReadSnapshot| {
-            let metadata = view.metadata()?;
-            let read = view.steps().and_then(|steps| {
-                total.store(steps, Ordering::Relaxed);
-                view.check_structure(&step)?;
-                read_whole(view, &metadata, &step)
-            });
-            // An interrupted read proves nothing.
-            if stopped() {
-                return Err(StorageError::Closed);
-            }
-            let (digests, rows) = read?;
-            if let Some(file) = backend.file() {
-                settle_checksum(file, view, &metadata, rows, scrub.accept)?;
-            }
-            Ok(digests)
-        };
-        let mut was_stale = false;
-        let digests = backend.with_view(&mut |view| {
-            (scrub.on_view_taken)();
-            was_stale = view.drop_stale_cache(&rest);
-            check(view)
-        })?;
-        if was_stale {
-            // That view had read its first pages from the stale cache.
-            backend.with_view(&mut |view| check(view))?;
+pub(super) fn scrub(
+    backend: &dyn StorageBackend,
+    scrub: Scrub<'_>,
+    write_pause: &dyn Fn() -> Duration,
+) -> Result<StateDigests, StorageError> {
+    let [done, total] = scrub.steps;
+    let stopped =
+        || scrub.stop.load(Ordering::Relaxed) || backend.closing().load(Ordering::Relaxed);
+    let rest = || {
+        // A long write-ahead log slows writes until the view ends, so rests would not help them.
+        if write_pause().is_zero() {
+            throttle::rest();
+        }
+        stopped()
+    };
+    let step = || {
+        let steps = done.fetch_add(1, Ordering::Relaxed);
+        if steps.is_multiple_of(STEPS_PER_REST) {
+            return rest();
+        }
+        stopped()
+    };
+    let check = |view: &dyn ReadView| {
+        let metadata = view.metadata()?;
+        let read = view.steps().and_then(|steps| {
+            total.store(steps, Ordering::Relaxed);
+            view.check_structure(&step)?;
+            read_whole(view, &metadata, &step)
+        });
+        // An interrupted read proves nothing.
+        if stopped() {
+            return Err(StorageError::Closed);
+        }
+        let (digests, rows) = read?;
+        if let Some(file) = backend.file() {
+            settle_checksum(file, view, &metadata, rows, scrub.accept)?;
         }
         Ok(digests)
+    };
+    let mut was_stale = false;
+    let digests = backend.with_view(&mut |view| {
+        (scrub.on_view_taken)();
+        was_stale = view.drop_stale_cache(&rest);
+        check(view)
+    })?;
+    if was_stale {
+        // That view had read its first pages from the stale cache.
+        backend.with_view(&mut |view| check(view))?;
     }
+    Ok(digests)
+}
 
 /// The digests of `view`, and the sum of its pairs and idempotent writes.
 fn read_whole(
-    view: &dyn ReadSnapshot,
+    view: &dyn ReadView,
     metadata: &Metadata,
     step: &dyn Fn() -> bool,
 ) -> Result<(StateDigests, RowSum), StorageError> {
@@ -98,7 +106,7 @@ fn read_whole(
 /// the pages, and makes that of the rows whole.
 fn settle_checksum(
     file: &dyn BackendFile,
-    view: &dyn ReadSnapshot,
+    view: &dyn ReadView,
     metadata: &Metadata,
     rows: RowSum,
     is_accepted: bool,

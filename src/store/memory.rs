@@ -18,15 +18,14 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::apply::{MetadataChange, Rows, apply};
 use super::StateDigests;
+use super::apply::{MetadataChange, Rows, apply};
 use super::backend::FullScan;
-use crate::config::values::Backend;
-use super::backend::{BackendFile, ReadSnapshot, StorageBackend};
+use super::backend::{BackendFile, ReadView, StorageBackend};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
 use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
-use crate::rows::sink::StopScan;
+use crate::config::values::Backend;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::model::entry::Entry;
@@ -34,6 +33,7 @@ use crate::model::expiry::{Expiries, Expiry};
 use crate::model::idempotency::{IdempotencyRecord, Recollection};
 use crate::model::raft_metadata;
 use crate::rows::metadata::Metadata;
+use crate::rows::sink::StopScan;
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
@@ -189,7 +189,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
     })
 }
 
-impl ReadSnapshot for MemoryState {
+impl ReadView for MemoryState {
     fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
         Ok(())
     }
@@ -252,8 +252,8 @@ impl ReadSnapshot for MemoryState {
 
 impl StorageBackend for Memory {
     fn kind(&self) -> Backend {
-Backend::Memory
-}
+        Backend::Memory
+    }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let MemoryState { data, applied } = &*self.state.read();

@@ -16,7 +16,7 @@
 //! - A file has a running checksum, which changes in the same transaction. No snapshot, digest or
 //!   compaction of rows that do not match it succeeds.
 
-pub mod disk_reserve;
+pub(crate) mod disk_reserve;
 
 mod apply;
 mod backend;
@@ -28,6 +28,7 @@ mod full_scan;
 mod live;
 mod memory;
 mod pagination;
+mod query;
 mod redb;
 mod running_checksum;
 mod snapshot_file;
@@ -35,32 +36,31 @@ mod sqlite;
 mod state_machine;
 #[cfg(test)]
 mod tests;
-mod view;
 
 use std::path::Path;
 use std::sync::Arc;
 
-pub use self::apply::Effect;
-pub(crate) use self::compaction::Follower;
-pub use self::compaction::ReadLog;
-pub use self::digest::Scrub;
+pub(crate) use self::apply::Effect;
+use self::backend::StorageBackend;
+pub(crate) use self::compaction::ReadLog;
+pub(crate) use self::compaction::Replayer;
+pub(crate) use self::digest::Scrub;
 pub(crate) use self::digest::digest_file;
-pub use self::error::StorageError;
+pub(crate) use self::error::StorageError;
 pub(crate) use self::fault::Fault;
 pub use self::live::CatchUp;
-pub use self::state_machine::StateMachine;
-use self::backend::StorageBackend;
-pub use self::snapshot_file::inspect_snapshot;
+pub(crate) use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
 pub(crate) use self::snapshot_file::write as write_snapshot;
 pub(crate) use self::sqlite::failed_pages::without_row_check;
 pub(crate) use self::sqlite::lock_holders::require_unused;
-pub use self::view::{Query, QueryResult};
+pub use self::state_machine::StateMachine;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names};
 use crate::migration::{Prepared, StorageLocation};
 use crate::model::digest::RowsDigest;
 use crate::model::raft_metadata::{LogId, StoredMembership};
+pub(crate) use crate::store::query::{Query, QueryResult};
 
 /// How far a state machine has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -115,40 +115,44 @@ pub struct PairPage {
 
 /// What a checkpoint of SQLite's write-ahead log did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// Bytes of the write-ahead log before the checkpoint.
-    pub wal_bytes_before: u64,
+    pub(crate) wal_bytes_before: u64,
     /// Bytes of the write-ahead log after the checkpoint.
-    pub wal_bytes_after: u64,
+    pub(crate) wal_bytes_after: u64,
     /// Pages that the write-ahead log held.
-    pub wal_pages: u64,
+    pub(crate) wal_pages: u64,
     /// How many of these pages were copied into the database.
-    pub checkpointed_pages: u64,
+    pub(crate) checkpointed_pages: u64,
     /// Bytes of the database before the checkpoint.
-    pub database_bytes_before: u64,
+    pub(crate) database_bytes_before: u64,
     /// Bytes of the database after the checkpoint.
-    pub database_bytes_after: u64,
+    pub(crate) database_bytes_after: u64,
 }
 
 /// The sizes of a state machine's files, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sizes {
+pub(crate) struct Sizes {
     /// The database; 0 for memory.
     pub database: u64,
     /// The write-ahead log; `None` for a backend that has none.
-    pub wal: Option<u64>,
+    pub(crate) wal: Option<u64>,
 }
-
 
 /// Opens the state machine. The SQLite backend keeps at most `pool_size` read connections.
 ///
 /// # Errors
 /// When the file cannot be opened, is no state machine, or is itself a mount point.
 pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<StateMachine>, StorageError> {
-Ok(Arc::new(StateMachine::new(open_backend(prepared, pool_size)?)))
+    Ok(Arc::new(StateMachine::new(open_backend(
+        prepared, pool_size,
+    )?)))
 }
 
-fn open_backend(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StorageBackend>, StorageError> {
+fn open_backend(
+    prepared: &Prepared,
+    pool_size: u32,
+) -> Result<Arc<dyn StorageBackend>, StorageError> {
     let (StorageLocation::Sqlite(path)
     | StorageLocation::Redb(path)
     | StorageLocation::Memory(path)) = prepared.storage();
@@ -167,7 +171,7 @@ fn open_backend(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StorageBa
 ///
 /// # Errors
 /// When a file cannot be removed.
-pub fn discard_snapshot(snapshot: &Path) -> Result<(), DurableError> {
+pub(crate) fn discard_snapshot(snapshot: &Path) -> Result<(), DurableError> {
     names::with_companions(snapshot)
         .iter()
         .try_for_each(|path| durable::remove(path).map(|_| ()))

@@ -23,7 +23,7 @@ pub struct QueryResult {
     /// The result of [`Query::Page`].
     pub page: PairPage,
     /// The ttl of each value or pair.
-    pub ttls: Vec<Option<u32>>,
+    pub(crate) ttls: Vec<Option<u32>>,
 }
 
 impl Query<'_> {

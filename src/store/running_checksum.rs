@@ -5,7 +5,7 @@
 
 use super::apply::{Effect, Rows, apply};
 use super::compaction::ChangedRecords;
-use crate::model::checksum::{CHECKSUM, Checksum, Coverage, RowSum};
+use crate::model::checksum::{CHECKSUM, Coverage, RowChecksum, RowSum};
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiry;
 use crate::model::idempotency::IdempotencyRecord;
@@ -65,12 +65,15 @@ pub(super) fn correct<R: StoredRows>(rows: &mut R, correction: Correction) -> Re
     rows.set_metadata(CHECKSUM, &checksum.encode())
 }
 
-fn stored<R: StoredRows>(rows: &mut R) -> Result<Checksum, R::Error> {
+fn stored<R: StoredRows>(rows: &mut R) -> Result<RowChecksum, R::Error> {
     let position = match rows.metadata(LAST_APPLIED)? {
         Some(record) => raft_metadata::last_applied(&record).map_err(R::corrupt)?,
         None => None,
     };
-    Ok(Checksum::of(rows.metadata(CHECKSUM)?.as_deref(), position))
+    Ok(RowChecksum::of(
+        rows.metadata(CHECKSUM)?.as_deref(),
+        position,
+    ))
 }
 
 /// Rows whose every change goes into a sum.

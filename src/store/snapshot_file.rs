@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
+use crate::redb::tables::FileRole;
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
 use crate::rows::metadata::Metadata;
@@ -51,7 +51,9 @@ pub(crate) fn verify_snapshot(from: &Path) -> Result<Applied, StorageError> {
 /// node that sent the snapshot, not on this node.
 pub(super) fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     Source::open(from, Arc::clone(stop)).map_err(|error| match error.engine() {
-        Some(OpenError::Foreign { found, .. }) => StorageError::ForeignSnapshot { found: found.clone() },
+        Some(OpenError::Foreign { found, .. }) => StorageError::ForeignSnapshot {
+            found: found.clone(),
+        },
         _ => error.into(),
     })
 }
@@ -60,7 +62,7 @@ pub(super) fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, Storag
 ///
 /// # Errors
 /// When the file is no state machine, or cannot be read.
-pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
+pub(crate) fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     let source = open(from, &Arc::default())?;
     Ok(Applied::from(&source.metadata()?))
 }

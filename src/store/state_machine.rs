@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use super::backend::{BackendFile, BackendWal, StorageBackend};
 use super::disk_reserve::PageGauge;
-use super::live::{Layers, LiveMigration};
+use super::live::{Layers, LiveState};
 use super::{
-    Applied, Checkpoint, Effect, PairPage, Query, QueryResult, Range, ReadLog, Scrub, Sizes, StateDigests,
-    StorageError, full_scan, snapshot_file,
+    Applied, Checkpoint, Effect, PairPage, Query, QueryResult, Range, ReadLog, Scrub, Sizes,
+    StateDigests, StorageError, full_scan, snapshot_file,
 };
 use crate::config::values::Backend;
 use crate::model::checksum::Coverage;
@@ -25,21 +25,27 @@ pub struct StateMachine {
     /// Set from the start, or else by the switch of the live migration.
     pub(super) backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
     /// Serves for as long as `backend` is not set.
-    pub(super) live: Option<LiveMigration>,
+    pub(super) live: Option<LiveState>,
 }
 
 impl StateMachine {
     pub(super) fn new(backend: Arc<dyn StorageBackend>) -> Self {
-        Self { backend: Arc::new(backend.into()), live: None }
+        Self {
+            backend: Arc::new(backend.into()),
+            live: None,
+        }
     }
 
     /// The backend, or [`StorageError::Migrating`] before the switch of a live migration.
     fn serving(&self) -> Result<&dyn StorageBackend, StorageError> {
-        self.backend.get().map(Arc::as_ref).ok_or(StorageError::Migrating)
+        self.backend
+            .get()
+            .map(Arc::as_ref)
+            .ok_or(StorageError::Migrating)
     }
 
     /// The live migration, before its switch.
-    pub(super) fn migrating(&self) -> Option<&LiveMigration> {
+    pub(super) fn migrating(&self) -> Option<&LiveState> {
         self.live.as_ref().filter(|_| self.is_migrating())
     }
 
@@ -68,46 +74,55 @@ impl StateMachine {
 
     /// The backend that serves. During a live migration that is redb, until the switch.
     pub fn backend(&self) -> Backend {
-self.serving().map_or(Backend::Redb, StorageBackend::kind)
+        self.serving().map_or(Backend::Redb, StorageBackend::kind)
     }
 
     /// The values of keys, in one consistent view, in the order of the keys. The list ends once the
     /// values total 1 MiB: the caller asks again for the other keys.
     pub fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-Ok(self.read(Query::Keys(keys))?.values)
+        Ok(self.read(Query::Keys(keys))?.values)
     }
 
     /// A page of pairs, all read at the same moment.
     pub fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-Ok(self.read(Query::Page(range))?.page)
+        Ok(self.read(Query::Page(range))?.page)
     }
 
     /// Like [`get`](Self::get) or [`scan`](Self::scan), with the position and the ttls of that view.
     pub fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
-self.either(|layers| layers.read(query), |backend| backend.read(query))
+        self.either(|layers| layers.read(query), |backend| backend.read(query))
     }
 
     /// A page for a caller that needs only its keys. The values may be empty, and the ttls missing.
-    pub fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
-self.either(|layers| layers.read(Query::Page(range)), |backend| backend.read_keys(range))
+    pub(crate) fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        self.either(
+            |layers| layers.read(Query::Page(range)),
+            |backend| backend.read_keys(range),
+        )
     }
 
     /// All keys with a ttl.
-    pub fn expiries(&self) -> Result<Expiries, StorageError> {
-self.either(Layers::expiries, |backend| backend.expiries())
+    pub(crate) fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.either(Layers::expiries, |backend| backend.expiries())
     }
 
     /// The record of the idempotency key `key`, and the records after the index `after`, in one view.
-    pub fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
-self.either(|layers| layers.recall(key, after), |backend| backend.recall(key, after))
+    pub(crate) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+        self.either(
+            |layers| layers.recall(key, after),
+            |backend| backend.recall(key, after),
+        )
     }
 
     /// How far the state machine has applied the log. Does not access the disk.
     pub fn applied(&self) -> Applied {
-match self.migrating() {
-Some(live) => live.applied(),
-None => self.serving().map(StorageBackend::applied).unwrap_or_default(),
-}
+        match self.migrating() {
+            Some(live) => live.applied(),
+            None => self
+                .serving()
+                .map(StorageBackend::applied)
+                .unwrap_or_default(),
+        }
     }
 
     /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads
@@ -116,31 +131,35 @@ None => self.serving().map(StorageBackend::applied).unwrap_or_default(),
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
     /// ([`StorageError::locked`]); nothing was applied.
-    pub fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-let effects = self.apply_entries(entries)?.into_iter();
-Ok(effects.map(|effect| effect.outcome).collect())
+    #[cfg(test)]
+    pub(crate) fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+        let effects = self.apply_entries(entries)?.into_iter();
+        Ok(effects.map(|effect| effect.outcome).collect())
     }
 
     /// Like [`apply`](Self::apply), and also tells which keys have changed.
     ///
     /// # Errors
     /// As `apply`.
-    pub fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
-let Some(live) = self.migrating() else {
-return self.serving()?.apply_entries(entries);
-};
-let _excludes_the_switch = live.applying.lock();
-self.either(|layers| live.apply(layers, entries), |backend| backend.apply_entries(entries))
+    pub(crate) fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        let Some(live) = self.migrating() else {
+            return self.serving()?.apply_entries(entries);
+        };
+        let _excludes_the_switch = live.applying.lock();
+        self.either(
+            |layers| live.apply(layers, entries),
+            |backend| backend.apply_entries(entries),
+        )
     }
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
     /// responses. Call it before the next `apply`.
-    pub fn finish_apply(&self) {
-if let Some(live) = self.migrating() {
-live.layers.read().iter().for_each(Layers::shorten_wal);
-} else if let Some(wal) = self.wal() {
-wal.finish_apply();
-}
+    pub(crate) fn finish_apply(&self) {
+        if let Some(live) = self.migrating() {
+            live.layers.read().iter().for_each(Layers::shorten_wal);
+        } else if let Some(wal) = self.wal() {
+            wal.finish_apply();
+        }
     }
 
     /// Checks that no other program has overwritten the file. The redb and memory backends do not
@@ -148,17 +167,19 @@ wal.finish_apply();
     ///
     /// # Errors
     /// [`StorageError::Overwritten`].
-    pub fn require_own_content(&self) -> Result<(), StorageError> {
-self.either(Layers::require_own_source, |_| self.wal().map_or(Ok(()), BackendWal::require_own_content))
+    pub(crate) fn require_own_content(&self) -> Result<(), StorageError> {
+        self.either(Layers::require_own_source, |_| {
+            self.wal().map_or(Ok(()), BackendWal::require_own_content)
+        })
     }
 
     /// How long to wait before the next [`apply`](Self::apply), so that a write-ahead log that
     /// cannot be emptied at the moment does not grow without bound. Does not access the disk.
-    pub fn pause(&self) -> Duration {
-match self.migrating() {
-Some(live) => live.pause(),
-None => self.wal().map_or(Duration::ZERO, BackendWal::pause),
-}
+    pub(crate) fn pause(&self) -> Duration {
+        match self.migrating() {
+            Some(live) => live.pause(),
+            None => self.wal().map_or(Duration::ZERO, BackendWal::pause),
+        }
     }
 
     /// Makes the entries that were applied before the call durable, and returns the last entry that
@@ -167,20 +188,20 @@ None => self.wal().map_or(Duration::ZERO, BackendWal::pause),
     ///
     /// # Errors
     /// When the disk fails or is full.
-    pub fn persist(&self) -> Result<Option<LogId>, StorageError> {
-self.file().map_or(Ok(None), BackendFile::persist)
+    pub(crate) fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        self.file().map_or(Ok(None), BackendFile::persist)
     }
 
     /// Whether applied entries are durable in the Raft log alone, whatever
     /// [`persist`](Self::persist) does. Does not access the disk.
-    pub fn relies_on_log(&self) -> bool {
-self.file().is_none()
+    pub(crate) fn relies_on_log(&self) -> bool {
+        self.file().is_none()
     }
 
     /// Whether a live migration has not switched yet. Until then, all that concerns the whole data
     /// fails with [`StorageError::Migrating`]. Does not access the disk.
-    pub fn is_migrating(&self) -> bool {
-self.backend.get().is_none()
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.backend.get().is_none()
     }
 
     /// Writes the live data into the empty file at `to`, as a closed SQLite database, whatever the
@@ -189,8 +210,8 @@ self.backend.get().is_none()
     ///
     /// # Errors
     /// When the disk fails or is full; the caller must then remove the file.
-    pub fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-self.serving()?.write_snapshot(to)
+    pub(crate) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        self.serving()?.write_snapshot(to)
     }
 
     /// Computes the digests of one consistent view, in bounded memory, and holds that view only as
@@ -206,30 +227,27 @@ self.serving()?.write_snapshot(to)
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-full_scan::digest(self.serving()?, stop, on_view_taken)
+        full_scan::digest(self.serving()?, stop, on_view_taken)
     }
 
     /// Whether the file has a checksum of all its rows. If not, it needs a [`scrub`](Self::scrub).
     /// True during a live migration, because the migration stores a checksum in its copy.
-    pub fn has_checksum(&self) -> Result<bool, StorageError> {
+    pub(crate) fn has_checksum(&self) -> Result<bool, StorageError> {
         let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.is_none_or(|it| it.checksum().coverage == Coverage::Whole))
-    
     }
 
     /// Whether each page of the SQLite database has a checksum; `None` for another backend. If not,
     /// [`compact`](Self::compact) adds them. Does not access the disk.
-    pub fn has_page_checksums(&self) -> Option<bool> {
+    pub(crate) fn has_page_checksums(&self) -> Option<bool> {
         self.file()?.has_page_checksums()
-    
     }
 
     /// The index of the last applied entry when an operator last accepted the rows, here or on the
     /// node whose copy this is. The entries up to it may lead to other rows.
-    pub fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
+    pub(crate) fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
         let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.and_then(|it| it.accepted_at()))
-    
     }
 
     /// Like [`digest`](Self::digest), but reads the disk, also checks the structure of the file, and gives it a
@@ -238,7 +256,7 @@ full_scan::digest(self.serving()?, stop, on_view_taken)
     /// # Errors
     /// As `digest`, and when the checksum cannot be written.
     pub fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
-full_scan::scrub(self.serving()?, scrub, &|| self.pause())
+        full_scan::scrub(self.serving()?, scrub, &|| self.pause())
     }
 
     /// Replaces the content of the state machine with the snapshot at `from`. Afterwards that file
@@ -248,9 +266,9 @@ full_scan::scrub(self.serving()?, scrub, &|| self.pause())
     /// # Errors
     /// When `from` is no state machine, or the disk fails. The old content stays, unless the disk
     /// fails after the rename.
-    pub fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-snapshot_file::check(from, self.serving()?.closing())?;
-self.install_verified_snapshot(from)
+    pub(crate) fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        snapshot_file::check(from, self.serving()?.closing())?;
+        self.install_verified_snapshot(from)
     }
 
     /// Like [`install_snapshot`](Self::install_snapshot), for a file whose structure and rows the
@@ -258,8 +276,8 @@ self.install_verified_snapshot(from)
     ///
     /// # Errors
     /// As `install_snapshot`.
-    pub fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-self.serving()?.install_verified_snapshot(from)
+    pub(crate) fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        self.serving()?.install_verified_snapshot(from)
     }
 
     /// Moves the write-ahead log into the database and truncates it; `None` for
@@ -267,9 +285,9 @@ self.serving()?.install_verified_snapshot(from)
     ///
     /// # Errors
     /// When the disk fails, or readers use the write-ahead log for too long.
-    pub fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-self.serving()?;
-self.wal().map(BackendWal::checkpoint).transpose()
+    pub(crate) fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
+        self.serving()?;
+        self.wal().map(BackendWal::checkpoint).transpose()
     }
 
     /// Returns once no checkpoint is due, or one has been tried. For a caller that applies faster
@@ -277,8 +295,8 @@ self.wal().map(BackendWal::checkpoint).transpose()
     ///
     /// # Errors
     /// When the disk fails or is full.
-    pub fn checkpoint_if_due(&self) -> Result<(), StorageError> {
-self.wal().map_or(Ok(()), BackendWal::checkpoint_if_due)
+    pub(crate) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        self.wal().map_or(Ok(()), BackendWal::checkpoint_if_due)
     }
 
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
@@ -289,35 +307,37 @@ self.wal().map_or(Ok(()), BackendWal::checkpoint_if_due)
     /// # Errors
     /// When the disk fails or has no room for the copy, or another program has the file open. The
     /// content stays the same in any case, and the caller must remove the file at `to`.
-    pub fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
-let compacted = self.serving()?.file().map(|file| file.compact(to, log));
-Ok(compacted.transpose()?.is_some())
+    pub(crate) fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
+        let compacted = self.serving()?.file().map(|file| file.compact(to, log));
+        Ok(compacted.transpose()?.is_some())
     }
 
     /// The current sizes of its files.
-    pub fn sizes(&self) -> Sizes {
-match self.migrating() {
-Some(live) => Sizes { database: live.source_bytes, wal: None },
-None => self.file().map(BackendFile::sizes).unwrap_or_default(),
-}
+    pub(crate) fn sizes(&self) -> Sizes {
+        match self.migrating() {
+            Some(live) => Sizes {
+                database: live.source_bytes,
+                wal: None,
+            },
+            None => self.file().map(BackendFile::sizes).unwrap_or_default(),
+        }
     }
 
     /// The bytes in its file that hold nothing, and that [`compact`](Self::compact) gives back;
     /// `None` if that is not known.
-    pub fn reclaimable(&self) -> Option<u64> {
+    pub(crate) fn reclaimable(&self) -> Option<u64> {
         self.file()?.reclaimable()
-    
     }
 
     /// Tells `disk_reserve` by how much its files can still grow.
-    pub fn page_gauge(&self) -> PageGauge {
-if let Some(file) = self.file() {
-return file.page_gauge();
-}
-// A live migration gets its file at the switch.
-let backend = Arc::downgrade(&self.backend);
-let pages = move || Some(backend.upgrade()?.get()?.file()?.page_gauge()());
-Box::new(move || pages().unwrap_or_default())
+    pub(crate) fn page_gauge(&self) -> PageGauge {
+        if let Some(file) = self.file() {
+            return file.page_gauge();
+        }
+        // A live migration gets its file at the switch.
+        let backend = Arc::downgrade(&self.backend);
+        let pages = move || Some(backend.upgrade()?.get()?.file()?.page_gauge()());
+        Box::new(move || pages().unwrap_or_default())
     }
 
     /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
@@ -326,7 +346,7 @@ Box::new(move || pages().unwrap_or_default())
     /// # Errors
     /// When the file cannot be written; nothing durable is lost by it.
     pub fn close(&self) -> Result<(), StorageError> {
-self.live.as_ref().map_or(Ok(()), LiveMigration::close)?;
-self.serving().map_or(Ok(()), StorageBackend::close)
+        self.live.as_ref().map_or(Ok(()), LiveState::close)?;
+        self.serving().map_or(Ok(()), StorageBackend::close)
     }
 }

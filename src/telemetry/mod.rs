@@ -10,13 +10,13 @@
 //! Call [`flush`] before the process ends.
 
 mod captured;
-pub mod counters;
-pub mod events;
+pub(crate) mod counters;
+pub(crate) mod events;
 mod file;
 mod journal;
 mod queue;
 pub(crate) mod rate_limit;
-pub mod recent_events;
+pub(crate) mod recent_events;
 pub(crate) mod storage_failure;
 mod text;
 
@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-pub use text::{visible, visible_lines};
+pub(crate) use text::{visible, visible_lines};
 use tracing::Subscriber;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
@@ -54,7 +54,7 @@ static OUTPUTS: OnceLock<Vec<Queue>> = OnceLock::new();
 
 /// Why the log cannot be set up or changed.
 #[derive(Debug, thiserror::Error)]
-pub enum TelemetryError {
+pub(crate) enum TelemetryError {
     /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
@@ -90,7 +90,7 @@ fn file_advice(error: &io::Error) -> &'static str {
 impl TelemetryError {
     /// The exit code for this error.
     #[must_use]
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Filter(_) => Exit::Config,
             Self::File { source, .. } => Exit::of_io(source),
@@ -102,14 +102,14 @@ impl TelemetryError {
 
 /// A duration in whole milliseconds, the unit of logs, settings and answers.
 #[must_use]
-pub fn milliseconds(time: Duration) -> u64 {
+pub(crate) fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error and what caused it, in one line: `Display` of an error never
 /// repeats its source, so a log line needs both.
 #[derive(Clone, Copy, Debug)]
-pub struct Chain<'a>(pub &'a (dyn Error + 'static));
+pub(crate) struct Chain<'a>(pub &'a (dyn Error + 'static));
 
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -129,7 +129,7 @@ impl fmt::Display for Chain<'_> {
 
 /// What can be changed about the log while the node runs. Clones change the same log.
 #[derive(Clone)]
-pub struct LoggingHandle {
+pub(crate) struct LoggingHandle {
     filter: reload::Handle<Targets, Registry>,
     file: Option<(Arc<TextLogFile>, Queue)>,
 }
@@ -140,7 +140,7 @@ impl LoggingHandle {
     /// # Errors
     ///
     /// When the filter is invalid; the previous filter stays.
-    pub fn set_filter(&self, filter: &str) -> Result<(), TelemetryError> {
+    pub(crate) fn set_filter(&self, filter: &str) -> Result<(), TelemetryError> {
         let filter = log_filter::parse(filter)?;
         self.filter.reload(filter).map_err(TelemetryError::Reload)
     }
@@ -152,7 +152,7 @@ impl LoggingHandle {
     ///
     /// When the file cannot be opened; the file that was open stays in use. Also when the second
     /// has passed; the file may then still be opened later.
-    pub fn reopen_file(&self) -> Result<(), TelemetryError> {
+    pub(crate) fn reopen_file(&self) -> Result<(), TelemetryError> {
         let Some((file, queue)) = &self.file else {
             return Ok(());
         };
@@ -175,13 +175,13 @@ impl LoggingHandle {
 
 /// Whether `init_section` has succeeded in this process.
 #[must_use]
-pub fn is_set_up() -> bool {
+pub(crate) fn is_set_up() -> bool {
     OUTPUTS.get().is_some()
 }
 
 /// Waits, for a limited time, until all logged lines are written. Call this before the process
 /// ends, or its last lines may be missing.
-pub fn flush() {
+pub(crate) fn flush() {
     let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush(end);
@@ -191,7 +191,7 @@ pub fn flush() {
 /// Like `flush`, but skips an output that is still stalled since an earlier flush timed out. Call
 /// this before an operation is reported as done, because an operator or a script may then search
 /// for the operation's log lines.
-pub fn flush_unless_stuck() {
+pub(crate) fn flush_unless_stuck() {
     let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush_unless_stuck(end);
@@ -200,7 +200,7 @@ pub fn flush_unless_stuck() {
 
 /// Calls [`flush`] when it is dropped.
 #[derive(Debug)]
-pub struct FlushOnDrop;
+pub(crate) struct FlushOnDrop;
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {
@@ -212,7 +212,7 @@ impl Drop for FlushOnDrop {
 /// second at most for a slow reader, unless no thread can be started. If standard error goes to the
 /// journal, each line begins with its priority, as in `sd-daemon(3)`. Control characters are
 /// escaped: the error may hold text from elsewhere, such as a node that `aspenctl` asked.
-pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
+pub(crate) fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     let priority = if journal::is_stderr() { "<3>" } else { "" };
     let text = format!("{program}: {}", Chain(error));
     let text: String = text

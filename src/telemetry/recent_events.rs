@@ -17,7 +17,7 @@ static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
 
 /// An event as it was logged.
 #[derive(Clone, Debug)]
-pub struct RecentEvent {
+pub(crate) struct RecentEvent {
     /// When the event was logged.
     pub at: SystemTime,
     /// Its severity.
@@ -28,7 +28,7 @@ pub struct RecentEvent {
 
 /// The last events of this process that the filter let through, the newest first.
 #[must_use]
-pub fn recent() -> Vec<RecentEvent> {
+pub(crate) fn recent() -> Vec<RecentEvent> {
     RECENT.lock().iter().cloned().collect()
 }
 

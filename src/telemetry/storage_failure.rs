@@ -79,33 +79,33 @@ pub(crate) fn report(operation: Operation, path: &Path, reason: &dyn Display) {
         | Operation::Digest
         | Operation::MigrationCheck => emit!(
             ERROR,
-            "aspen::raft::reads",
+            "aspen::raft::router",
             "The state machine failed during a {name}, at {path}: {reason}"
         ),
         Operation::Access => emit!(
             WARN,
-            "aspen::raft::damage",
+            "aspen::raft::corruption",
             "The disk has failed an access to the state machine at {path} ({reason}), and works \
              again. Check it (journalctl -k)"
         ),
         Operation::Comparison => emit!(
             ERROR,
-            "aspen::raft::periodic_comparison",
+            "aspen::raft::corruption",
             "Cannot read this node's data at {path} for the comparison with other members: {reason}"
         ),
         Operation::SnapshotRemoval => emit!(
             WARN,
-            "aspen::raft::network::snapshot",
+            "aspen::raft::snapshot",
             "The removal of the incomplete snapshot {path} failed: {reason}"
         ),
         Operation::Purge => emit!(
             ERROR,
-            "aspen::raft::log_storage",
+            "aspen::raft::storage",
             "The Raft log could not be purged at {path}: {reason}"
         ),
         Operation::Sync => emit!(
             ERROR,
-            "aspen::storage::sqlite",
+            "aspen::store::sqlite",
             "A sync of {path} failed. The node ends, and its next start copies the write-ahead log \
              again: {reason}"
         ),
@@ -120,7 +120,7 @@ mod tests {
     use crate::telemetry::tests::json_of;
 
     const PATH: &str = "/data/file";
-    const READS: &str = "aspen::raft::reads";
+    const READS: &str = "aspen::raft::router";
     /// Each operation with its name, level and target.
     #[rustfmt::skip]
     const ALL: [(Operation, &str, &str, &str); 13] = [
@@ -132,11 +132,11 @@ mod tests {
         (Operation::Backup, "backup", "ERROR", READS),
         (Operation::Digest, "digest", "ERROR", READS),
         (Operation::MigrationCheck, "migration-check", "ERROR", READS),
-        (Operation::Access, "access", "WARN", "aspen::raft::damage"),
-        (Operation::Comparison, "comparison", "ERROR", "aspen::raft::periodic_comparison"),
-        (Operation::SnapshotRemoval, "snapshot-removal", "WARN", "aspen::raft::network::snapshot"),
-        (Operation::Purge, "purge", "ERROR", "aspen::raft::log_storage"),
-        (Operation::Sync, "sync", "ERROR", "aspen::storage::sqlite"),
+        (Operation::Access, "access", "WARN", "aspen::raft::corruption"),
+        (Operation::Comparison, "comparison", "ERROR", "aspen::raft::corruption"),
+        (Operation::SnapshotRemoval, "snapshot-removal", "WARN", "aspen::raft::snapshot"),
+        (Operation::Purge, "purge", "ERROR", "aspen::raft::storage"),
+        (Operation::Sync, "sync", "ERROR", "aspen::store::sqlite"),
     ];
 
     #[test]

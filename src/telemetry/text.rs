@@ -176,7 +176,7 @@ impl Visit for EventText {
 /// Returns `text` on one line, without characters that control a terminal: these are escaped as in
 /// source code, for example `\n` for a line break.
 #[must_use]
-pub fn visible(text: &str) -> String {
+pub(crate) fn visible(text: &str) -> String {
     let mut shown = String::new();
     // Writing to a String does not fail.
     let _ = Escaped(&mut shown).write_str(text);
@@ -185,7 +185,7 @@ pub fn visible(text: &str) -> String {
 
 /// Like `visible`, but keeps line breaks.
 #[must_use]
-pub fn visible_lines(text: &str) -> String {
+pub(crate) fn visible_lines(text: &str) -> String {
     text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
 }
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use aspen::model::raft_metadata::encode_position;
-use aspen::raft_log::Log;
+use aspen::internal::model::encode_position;
+use aspen::internal::raft_log::Log;
 use common::client::{Client, put, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use aspen::config::keys_and_defaults::KEYS;
-use aspen::telemetry::events;
+use aspen::internal::config::KEYS;
+use aspen::internal::events;
 use clap::CommandFactory as _;
 use common::fixture::{RELEASES, quick_scratch};
 use common::node::{get, node_on};
@@ -19,9 +19,9 @@ type Lines = BTreeSet<String>;
 fn nothing_that_the_last_release_offered_is_renamed_or_removed() {
     let mut offered = Lines::new();
     for command in [
-        aspen::service::NodeArguments::command(),
-        aspen::migration::cli::MigrateArguments::command(),
-        aspen::ctl::CtlArguments::command(),
+        aspen::internal::service::NodeArguments::command(),
+        aspen::internal::cli::MigrateArguments::command(),
+        aspen::internal::ctl::CtlArguments::command(),
     ] {
         add_command(&mut offered, "", &command);
     }

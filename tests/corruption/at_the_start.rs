@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use aspen::raft_log::Log;
+use aspen::internal::raft_log::Log;
 use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::corruption::{KEY, RIGHT, fill, flip_bit};

@@ -140,7 +140,7 @@ fn steps() -> [String; 4] {
 /// The last vote in the Raft log of a stopped node.
 #[cfg(debug_assertions)]
 fn vote(cluster: &Cluster, id: u64) -> Option<(u64, u64)> {
-    let log = aspen::raft_log::Log::open(&cluster.data(id).join("raft-log.redb"), None);
+    let log = aspen::internal::raft_log::Log::open(&cluster.data(id).join("raft-log.redb"), None);
     log.unwrap().vote().map(|vote| (vote.term, vote.node_id))
 }
 

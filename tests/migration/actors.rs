@@ -22,7 +22,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use aspen::fs::names::{TEMPORARY, with_suffix};
+use aspen::internal::names::{TEMPORARY, with_suffix};
 use nix::sys::signal::Signal;
 
 use crate::migration::planted_links::{Outside, plant};

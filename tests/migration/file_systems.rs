@@ -5,10 +5,10 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::process::Command;
 
-use aspen::fs::lock::LockedDir;
-use aspen::fs::names::DataDir;
+use aspen::DataDir;
+use aspen::LockedDir;
 
-use aspen::fs::durable::{self, Copied};
+use aspen::internal::durable::{self, Copied};
 
 use common::disk::{Disk, is_root};
 use common::fixture;
@@ -191,7 +191,7 @@ fn a_target_can_be_on_a_file_system_without_locks() {
     let data = fixture::one("legacy", "plain").unpack();
     let elsewhere = fixture::scratch();
     let target = elsewhere.canonicalize().unwrap().join("copy.db");
-    let temporary = aspen::fs::names::temporary(&target);
+    let temporary = aspen::internal::names::temporary(&target);
     let only = format!("--trace-path={}", temporary.display());
     let options = ["--trace=flock", "--inject=flock:error=ENOLCK", &only];
     let run = convert_with_faults(&options, &data.join("state-machine.redb"), &target);

@@ -16,7 +16,7 @@ use common::{convert, has, listing, read};
 const MIB: u64 = 1 << 20;
 /// More than enough space for the data and a migration.
 const DISK: u64 = 64 * MIB;
-/// What a start leaves free for the node that it starts (`migration::convert::preflight`).
+/// What a start leaves free for the node that it starts (`migration::convert::checks`).
 const RESERVE: u64 = 16 * MIB;
 /// What a start adds to its estimate for the schema and small tables.
 const FIXED: u64 = MIB;

@@ -42,7 +42,7 @@ fn assert_same_metadata(metadata: &read::Table, state: &State) {
         .collect();
     assert_eq!(*metadata, expected);
     if let Some(bytes) = metadata.get(b"last_membership".as_slice()) {
-        let decoded = aspen::model::raft_metadata::membership(bytes).unwrap();
+        let decoded = aspen::internal::model::membership(bytes).unwrap();
         let wanted = state.membership.as_ref().unwrap();
         assert_eq!(decoded.membership.configs, wanted.configs);
         let addresses = decoded.membership.nodes.into_iter();
@@ -51,7 +51,7 @@ fn assert_same_metadata(metadata: &read::Table, state: &State) {
         assert_eq!(addresses, wanted.nodes);
     }
     if let Some(bytes) = metadata.get(b"last_applied_log".as_slice()) {
-        let decoded = aspen::model::raft_metadata::last_applied(bytes).unwrap();
+        let decoded = aspen::internal::model::last_applied(bytes).unwrap();
         let decoded = decoded.map(|id| (id.term, id.node_id, id.index));
         let wanted = state.last_applied.map(|id| (id.term, id.node, id.index));
         assert_eq!(decoded, wanted);

@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use aspen::config::values::DEFAULT_LOG_KEEP;
-use aspen::model::entry::{Change, Entry, Payload};
-use aspen::model::raft_metadata::{self, LogId};
+use aspen::internal::config::DEFAULT_LOG_KEEP;
+use aspen::internal::model::{self, LogId};
+use aspen::internal::model::{Change, Entry, Payload};
 use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver};
 use common::client::{put, value};
 use common::fixture::{self, Scratch};
@@ -58,13 +58,12 @@ fn legacy(applied: u64, later_terms: u64) -> Scratch {
             entries.insert(index, &*entry.encode().unwrap()).unwrap();
         }
         let (index, term) = (OLD + applied, last.term + later_terms);
-        let record = raft_metadata::encode_last_applied(Some(LogId {
+        let record = model::encode_last_applied(Some(LogId {
             index,
             term,
             ..last
         }));
-        meta.insert(raft_metadata::LAST_APPLIED, &*record.unwrap())
-            .unwrap();
+        meta.insert(model::LAST_APPLIED, &*record.unwrap()).unwrap();
     }
     log.commit().unwrap();
     state.commit().unwrap();
@@ -178,7 +177,7 @@ fn a_kill_before_or_after_the_rename_of_the_shortened_log_loses_nothing() {
 #[test]
 fn the_library_has_the_nodes_defaults_and_keeps_every_entry_unless_it_is_told_otherwise() {
     let dir = legacy(ADDED, 0);
-    let loaded = aspen::config::load(&Default::default(), [], &dir.join("none"));
+    let loaded = aspen::internal::config::load(&Default::default(), [], &dir.join("none"));
     let (node, options) = (loaded.unwrap().settings, MigrationOptions::new("test"));
     assert_eq!(node.raft.log_keep, DEFAULT_LOG_KEEP);
     assert_eq!(node.migration.keep_backups, options.keep_backups);

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use aspen::fs::durable;
-use aspen::fs::names::{DataDir, retired, sqlite_companions, temporary, with_companions};
+use aspen::DataDir;
+use aspen::internal::durable;
+use aspen::internal::names::{retired, sqlite_companions, temporary, with_companions};
 use time::OffsetDateTime;
 
 use crate::migration::rollback::STAMP;

@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aspen::config::values::{Backend, BackupKind, Verify};
-use aspen::exit::Exit;
-use aspen::fs::lock::{LockError, LockedDir};
-use aspen::fs::names::DataDir;
-use aspen::migration::progress::Control;
-use aspen::migration::progress::NoObserver;
-use aspen::migration::{MigrationError, MigrationOptions, Prepared, prepare};
+use aspen::Control;
+use aspen::DataDir;
+use aspen::Exit;
+use aspen::NoObserver;
+use aspen::{Backend, BackupKind, Verify};
+use aspen::{LockError, LockedDir};
+use aspen::{MigrationError, MigrationOptions, Prepared, prepare};
 use common::fixture::{self, Scratch, scratch};
 use common::{contents, each, listing, read};
 

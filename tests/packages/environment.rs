@@ -1,7 +1,7 @@
 //! Settings from the environment that systemd gives.
 
 use crate::packages::host::{HEALTH, Host};
-use aspen::telemetry::events;
+use aspen::internal::events;
 
 const DATA: &str = "/var/lib/aspen";
 

@@ -1,7 +1,7 @@
 //! A test machine on which packages are installed, and helpers to query it.
 
 use crate::packages::artifacts::{self, Kind};
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::fixture;
 pub(crate) use common::rig::node::{HEALTH, SERVES};
 use common::rig::{Machine, Part, text};

@@ -2,7 +2,7 @@
 
 use crate::packages::artifacts::Kind;
 use crate::packages::host::{HEALTH, Host, MIGRATED, SERVES};
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::outcome::operators_lines;
 
 /// The configuration of the legacy package, where it is a conffile.

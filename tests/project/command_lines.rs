@@ -17,11 +17,14 @@ fn unchecked(command: &Command) -> Vec<String> {
 #[test]
 fn every_path_is_checked_for_invisible_characters() {
     assert_eq!(
-        unchecked(&aspen::migration::cli::MigrateArguments::command()),
+        unchecked(&aspen::internal::cli::MigrateArguments::command()),
         [""; 0]
     );
-    assert_eq!(unchecked(&aspen::ctl::CtlArguments::command()), [""; 0]);
+    assert_eq!(
+        unchecked(&aspen::internal::ctl::CtlArguments::command()),
+        [""; 0]
+    );
     // That of the configuration is checked with all that is in it (src/config/tests/as_typed.rs).
-    let node = aspen::service::NodeArguments::command();
+    let node = aspen::internal::service::NodeArguments::command();
     assert_eq!(unchecked(&node), ["aspen-node config"]);
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use aspen::config::keys_and_defaults::KEYS;
-use aspen::exit::Exit;
-use aspen::telemetry::events;
+use aspen::Exit;
+use aspen::internal::config::KEYS;
+use aspen::internal::events;
 use clap::CommandFactory as _;
 
 /// The pages that are not under `docs/`.
@@ -275,9 +275,9 @@ fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
 /// Every program and subcommand.
 fn commands() -> Vec<clap::Command> {
     let programs = [
-        aspen::service::NodeArguments::command(),
-        aspen::migration::cli::MigrateArguments::command(),
-        aspen::ctl::CtlArguments::command(),
+        aspen::internal::service::NodeArguments::command(),
+        aspen::internal::cli::MigrateArguments::command(),
+        aspen::internal::ctl::CtlArguments::command(),
     ];
     let mut commands: Vec<_> = programs.into_iter().flat_map(with_subcommands).collect();
     commands.iter_mut().for_each(clap::Command::build);

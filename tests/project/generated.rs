@@ -3,8 +3,8 @@
 
 use std::fmt::Write as _;
 
-use aspen::config::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
-use aspen::telemetry::events;
+use aspen::internal::config::{ANY_ID, KEYS, Key, SettingKind};
+use aspen::internal::events;
 
 /// The keys that the packaged file sets.
 const PACKAGED: [&str; 2] = ["cluster.storage_backend", "log.file"];

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use aspen::model::entry::{Change, Idempotent, Outcome as Applied, Plain, Request, Transaction};
-use aspen::raft::{AppliedWrite, Consistency, Node, RequestError};
-use aspen::store::Range;
+use aspen::internal::model::{Change, Idempotent, Outcome as Applied, Plain, Request, Transaction};
+use aspen::internal::raft::{AppliedWrite, Consistency, Node, RequestError};
+use aspen::internal::store::Range;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -406,7 +406,7 @@ impl ActiveClient {
                 error @ (RequestError::NoLeader
                 | RequestError::NoMember(_)
                 | RequestError::Corrupt(_)
-| RequestError::CorruptLeader(_)
+                | RequestError::CorruptLeader(_)
                 | RequestError::UpgradeNeeded(_)
                 | RequestError::DiskFull(_)),
             ) => self.clients.history.record_refusal(&error.to_string()),

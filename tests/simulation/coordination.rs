@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aspen::model::entry::{Outcome, Request, Transaction};
-use aspen::raft::{Consistency, KeyFilter, Node, WatchError};
+use aspen::internal::model::{Outcome, Request, Transaction};
+use aspen::internal::raft::{Consistency, KeyFilter, Node, WatchError};
 use common::watched::{COUNTER, LOCK, TTL, Watched};
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aspen::raft_log::{Disk, DiskFile, ManualWriter};
+use aspen::internal::raft_log::{Disk, DiskFile, ManualWriter};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

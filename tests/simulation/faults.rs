@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use aspen::Backend;
-use aspen::raft::MAX_VOTERS;
+use aspen::internal::raft::MAX_VOTERS;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use aspen::config::values::{Backend, Protection, Secret};
-use aspen::fs::lock::LockedDir;
-use aspen::fs::names::DataDir;
-use aspen::migration::MigrationOptions;
-use aspen::migration::live::{self, Begun};
-use aspen::migration::progress::Control;
-use aspen::model::entry::Request;
-use aspen::raft::{self, CommandError, Consistency, Node};
-use aspen::store::{self, CatchUp, StateDigests, StateMachine};
+use aspen::Backend;
+use aspen::Control;
+use aspen::DataDir;
+use aspen::LockedDir;
+use aspen::MigrationOptions;
+use aspen::internal::config::{Protection, Secret};
+use aspen::internal::live::{self, StorageToOpen};
+use aspen::internal::model::Request;
+use aspen::internal::raft::{self, CommandError, Consistency, Node};
+use aspen::internal::store::{self, CatchUp, StateDigests, StateMachine};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -25,7 +26,7 @@ use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
 use crate::probes::{self, Probe};
 use crate::space;
-use aspen::migration::progress::NoObserver;
+use aspen::NoObserver;
 
 const PORT: u16 = 7000;
 /// How long a leader may be silent.
@@ -208,8 +209,8 @@ impl Machine {
         let control = Control::new(&NoObserver);
         let mut copy = None;
         let state_machine = match live::begin(&locked, &options, LOG_KEEP, &control)? {
-            Begun::Prepared(prepared) => store::open(&prepared, 2)?,
-            Begun::Live(source) => Arc::new(StateMachine::open_live(*source, &dir, 2)?),
+            StorageToOpen::Prepared(prepared) => store::open(&prepared, 2)?,
+            StorageToOpen::Live(source) => Arc::new(StateMachine::open_live(*source, &dir, 2)?),
         };
         let node = Node::start_with(&dir, Arc::clone(&state_machine), self.options()).await?;
         self.state().node = Some(node.clone());

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use aspen::raft::{Connection, Listener, Transport};
+use aspen::internal::raft::{Connection, Listener, Transport};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use turmoil::net::{TcpListener, TcpStream};

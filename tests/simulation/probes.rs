@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aspen::model::entry::{Request, Transaction};
-use aspen::raft::{KeyFilter, Node};
+use aspen::internal::model::{Request, Transaction};
+use aspen::internal::raft::{KeyFilter, Node};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 

@@ -1,6 +1,6 @@
 //! The node's configuration file, in the sandbox of its unit.
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::rig::node::Node;
 
 const FILE: &str = "/etc/aspen/config.toml";

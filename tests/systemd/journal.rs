@@ -1,7 +1,7 @@
 //! Runs every query of `docs/reference/journal.md` on a real journal. The node has gone through all the
 //! events first, so each query must find something.
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::rig::node::{HEALTH, Node, SOURCE};
 
 /// Names of events, and what a query for them must print.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::recorded::Installation;
 use common::rig::node::{HEALTH, Node};
 

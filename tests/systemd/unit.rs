@@ -4,7 +4,7 @@
 //! Tests wait for states and never for times: the bound on waiting only turns a
 //! hang into a failure.
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::rig::node::{COPYING, HEALTH, Node, SERVES, SOURCE};
 use common::rig::{Machine, text};
 use serde_json::Value;

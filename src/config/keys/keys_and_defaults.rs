@@ -15,7 +15,7 @@ use crate::config::values::{
 /// The segment of a [`Key::path`] that stands for any member's id.
 pub const ANY_ID: &str = "ID";
 /// The prefix of Aspen's environment variables.
-pub const ENV_PREFIX: &str = "ASPEN_";
+pub(crate) const ENV_PREFIX: &str = "ASPEN_";
 /// The separator of path segments in the name of an environment variable.
 pub(super) const ENV_JOINER: &str = "__";
 /// Appended to a secret's key, it makes the key of a file that holds the secret.

@@ -2,6 +2,6 @@
 //! It uses `values` and `log_filter`, and reads no source.
 
 pub(crate) mod key_names;
-pub mod keys_and_defaults;
+pub(crate) mod keys_and_defaults;
 pub(crate) mod legacy_keys;
 pub(crate) mod value_types;

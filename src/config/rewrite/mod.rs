@@ -80,7 +80,7 @@ pub struct RewriteError {
     /// The file, as it was named.
     pub path: PathBuf,
     /// The setting of the backend that the operator should write in place of the file's own.
-    pub by_hand: String,
+    pub(crate) by_hand: String,
     /// What failed.
     #[source]
     pub failure: RewriteFailure,
@@ -180,7 +180,7 @@ pub(crate) fn set(path: &Path, settings: &[NewSetting]) -> Result<RewriteOutcome
 
 /// Whether a configuration file records a migration. False if it cannot be read.
 #[must_use]
-pub fn records_migration(path: &Path) -> bool {
+pub(crate) fn records_migration(path: &Path) -> bool {
     edit::has_record(&text_of(path))
 }
 
@@ -233,7 +233,7 @@ fn rewrite(
     }
     check_writable(&path, old.file())?;
     let bytes = new_text.as_bytes();
-let mut is_refused = false;
+    let mut is_refused = false;
     let is_linked = old.link_count().is_ok_and(|names| names > 1);
     let mut replaced = old.replace_content(&path, &temporary, bytes, |new| {
         let copied = copy_metadata(new, old.file()).inspect_err(|_| is_refused = true);

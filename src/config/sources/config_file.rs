@@ -69,8 +69,13 @@ impl ConfigSource {
         let text = &match encoding::decode(bytes) {
             Ok(text) => text,
             Err(encoding::NotText { line }) => {
-                let place = Origin::File { path: path.to_owned(), line, column: 1 };
-                let message = "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
+                let place = Origin::File {
+                    path: path.to_owned(),
+                    line,
+                    column: 1,
+                };
+                let message =
+                    "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
                 source.refuse(&place, None, message.into());
                 return source;
             }
@@ -97,7 +102,6 @@ impl ConfigSource {
         source
     }
 }
-
 
 /// The line and column of a byte offset in `text`. The offset may be the end of `text`.
 fn locate(path: &Path, text: &str, offset: usize) -> Origin {

@@ -80,12 +80,18 @@ fn a_file_means_the_same_however_it_is_saved() {
     let expected = Given::file(clean).settings();
     assert_eq!(expected.cluster.storage_backend, Backend::Redb);
     let windows = as_windows_saves(&clean.replace('\n', "\r\n"));
-    let spelt = [clean.replace("[cluster]", "[Cluster]"), clean.replace("storage_b", "Storage-B")];
+    let spelt = [
+        clean.replace("[cluster]", "[Cluster]"),
+        clean.replace("storage_b", "Storage-B"),
+    ];
     for saved in windows.into_iter().chain(spelt.map(String::into_bytes)) {
         assert_eq!(Given::file(&saved).settings(), expected, "{saved:?}");
     }
     let problem = &Given::file(b"[node]\ndata_dir = '/Zo\xeb'").problems()[0];
-    assert!(problem.contains("line 2, column 1: found a byte that is not UTF-8"), "{problem}");
+    assert!(
+        problem.contains("line 2, column 1: found a byte that is not UTF-8"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -94,10 +100,10 @@ fn a_value_with_two_meanings_is_refused_with_the_cause() {
         ("http.listen = 8080", "this machine alone or for all"),
         ("http.listen = ':8080'", "which other machines can reach"),
         ("http.max_connections = 1.000", "expected an integer"),
-("raft.log_keep = '1.500MB'", "separator of thousands"),
-("cluster.join = True", "not valid TOML"),
-("node.data_dir = /srv/aspen", "not valid TOML"),
-("node.data_dir = “/srv/aspen”", "not valid TOML"),
+        ("raft.log_keep = '1.500MB'", "separator of thousands"),
+        ("cluster.join = True", "not valid TOML"),
+        ("node.data_dir = /srv/aspen", "not valid TOML"),
+        ("node.data_dir = “/srv/aspen”", "not valid TOML"),
         ("raft.compare_seconds = '1M'", "minutes or months"),
         ("raft.compare_seconds = '1500ms'", "not a multiple of 1s"),
         ("http.token = '${TOKEN}'", "looks like a placeholder"),
@@ -129,7 +135,10 @@ fn a_path_that_a_shell_would_have_changed_is_expanded_or_refused() {
         ("\"/srv\"/aspen", "a quote"),
         ("~aspen/data", "only a shell expands"),
         ("C:\\aspen", "Windows"),
-        ("/da\u{200b}ta", "the invisible character '\\u{200b}' (U+200B)"),
+        (
+            "/da\u{200b}ta",
+            "the invisible character '\\u{200b}' (U+200B)",
+        ),
     ] {
         let problems = with("ASPEN_DATA_DIR", typed).problems();
         assert!(problems[0].contains(cause), "{typed}: {problems:?}");
@@ -186,7 +195,7 @@ fn a_doubtful_secret_is_used_with_a_warning_that_does_not_show_it() {
         ("ASPEN_CLUSTER__SECRET", &quoted, "quotes"),
     ] {
         let given = with(name, value);
-        let Sections { http, cluster, .. } = given.settings();
+        let Settings { http, cluster, .. } = given.settings();
         assert_eq!(http.token.or(cluster.secret), Some(Secret::new(value)));
         let report = given.load().unwrap().report();
         assert!(warnings(&given)[0].contains(warning), "{report}");

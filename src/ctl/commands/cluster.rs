@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::wait_migration::migration_progress;
 use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::Survey;
+use crate::ctl::connection::discover_members::MemberReports;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::protocol::api::requests::{Lead, NewMember, Role};
@@ -69,7 +69,7 @@ fn show_members(members: &Members, json: bool) -> Result<bool, CtlError> {
 }
 
 pub(crate) fn members(client: &Client, json: bool) -> Result<bool, CtlError> {
-    show_members(Survey::of(client)?.require_members()?, json)
+    show_members(MemberReports::of(client)?.require_members()?, json)
 }
 
 pub(crate) fn add_member(
@@ -84,7 +84,7 @@ pub(crate) fn add_member(
     let body = json!(NewMember { id, peer, role });
     // The other nodes cannot forward the request if it is the leader's address that is wrong.
     let prefer_leader = || {
-        let survey = Survey::of(client)?;
+        let survey = MemberReports::of(client)?;
         let leader = survey.members.and_then(|members| members.leader);
         if let Some(leader) = leader.and_then(|id| survey.nodes.get(&id)) {
             client.prefer(&leader.endpoint);
@@ -133,7 +133,7 @@ pub(crate) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
 
 pub(crate) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<bool, CtlError> {
     let leader = match id {
-        None => Survey::of(client)?.require_members()?.leader,
+        None => MemberReports::of(client)?.require_members()?.leader,
         Some(_) => {
             let body = json!(Lead { id });
             let response: Leader =

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::ctl::connection::client::{Client, HttpRequest, parse_response, request_in_parallel};
-use crate::ctl::connection::discover_members::{Survey, status_of};
+use crate::ctl::connection::discover_members::{MemberReports, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::protocol::api::responses::{Digest, NODE_ID_HEADER};
@@ -113,7 +113,7 @@ fn digests_at(
 
 /// Compares all members, and prints the result. Returns whether they hold the same data.
 pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
-    let survey = Survey::of(client)?;
+    let survey = MemberReports::of(client)?;
     let endpoints = survey.all_members(client)?;
     let strangers = survey.nodes.values();
     let strangers = strangers.filter(|node| !endpoints.contains(&node.endpoint));

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::{Survey, status_of};
+use crate::ctl::connection::discover_members::{MemberReports, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
 use crate::os::threads;
@@ -100,7 +100,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
         return Err(CtlError::Usage(reason.to_owned()));
     }
     let endpoints = if options.all {
-        (Survey::of(client)?.all_members(client)?, Vec::new())
+        (MemberReports::of(client)?.all_members(client)?, Vec::new())
     } else {
         client.responding()?
     };

@@ -45,11 +45,11 @@ use crate::model::raft_metadata::LogId;
 use crate::model::rfc3339;
 use crate::os::own_unit;
 use crate::protocol::advice::MEMBER_FILE;
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::{self, Predecessors};
 use crate::recovery::new_cluster;
 use crate::recovery::new_cluster::NewCluster;
-use crate::raft::identity::recovery_record::RecoveryRecord;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// The default of `cluster.peer_listen`.
 pub(crate) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
@@ -164,7 +164,7 @@ pub(crate) fn restore_into(
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
         let bootstrapped =
-            new_cluster::found_cluster(&log, applied, node_id, peer, &recovery, replaced)?;
+            new_cluster::bootstrap_cluster(&log, applied, node_id, peer, &recovery, replaced)?;
         recovery.append_to_history(dir)?;
         let (_, record, _) = converted.publish_to(&target, IfExists::Fail, &control)?;
         Ok::<_, CtlError>((bootstrapped, record))
@@ -239,7 +239,7 @@ fn copy_backup(
     let request = Conversion {
         source,
         target,
-        target_kind: Kind::Sqlite,
+        target_kind: FileKind::Sqlite,
         for_legacy: false,
         backup: None,
         files_to_retire: &[],
@@ -447,7 +447,7 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     recovery.append_to_history(&dir)?;
     let others = Predecessors::default();
     let bootstrapped =
-        new_cluster::found_cluster(&log, applied, node_id, &peer, &recovery, others)?;
+        new_cluster::bootstrap_cluster(&log, applied, node_id, &peer, &recovery, others)?;
     drop(locked);
     if json {
         let (id, at) = (&bootstrapped.cluster_id, bootstrapped.at.index);

@@ -21,7 +21,7 @@ use super::cluster::is_ready;
 use super::compare_members::compare;
 use super::wait_migration::until_settled;
 use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::{Survey, status_of};
+use crate::ctl::connection::discover_members::{MemberReports, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::protocol::api::requests::Lead;
@@ -127,7 +127,7 @@ impl<'a> Rolling<'a> {
 
     /// Adds the members that the user has not named. Fails unless all of them answer.
     fn add_all_members(&mut self) -> Result<(), CtlError> {
-        let survey = Survey::of(self.client);
+        let survey = MemberReports::of(self.client);
         let survey = survey.map_err(|error| CtlError::Precondition(error.node_message()))?;
         let mut members = survey.all_members(self.client)?;
         members.retain(|endpoint| !self.endpoints.contains(endpoint));

@@ -11,14 +11,14 @@ use super::verify_backup::{self, resolve_path};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::rows::sink::StopScan;
 use crate::datafile::reader::salvage;
-use crate::rows::salvaged::Salvaged;
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
 use crate::migration::detect::messages::corruption;
 use crate::protocol::api::responses::KeyValue;
 use crate::recovery::salvage::Salvage;
+use crate::rows::salvaged::Salvaged;
+use crate::rows::sink::StopScan;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]

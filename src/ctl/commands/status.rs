@@ -10,7 +10,7 @@ use serde_json::json;
 use super::cluster::{differences, is_ready, not_ready, or_dash};
 use super::restore::join_command;
 use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
-use crate::ctl::connection::discover_members::{ReachableNode, Survey};
+use crate::ctl::connection::discover_members::{MemberReports, ReachableNode};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
@@ -41,7 +41,7 @@ fn survey_cluster(
     client: &Client,
     local: &LocalFacts,
     local_service: impl Fn() -> Option<String>,
-) -> Result<(Survey, Vec<String>), CtlError> {
+) -> Result<(MemberReports, Vec<String>), CtlError> {
     let (scheme, _) = client.endpoints()[0].split_once("://").unwrap_or_default();
     let mut further = client.others().to_vec();
     further.extend(
@@ -50,7 +50,7 @@ fn survey_cluster(
             .iter()
             .map(|address| format!("{scheme}://{address}")),
     );
-    let (survey, clusters) = Survey::with_clusters(client, further);
+    let (survey, clusters) = MemberReports::with_clusters(client, further);
     // If the node answers although its service is stopped, it runs in another unit, on other data.
     let is_responding = survey
         .as_ref()
@@ -68,10 +68,10 @@ fn survey_cluster(
     let mut problems = Vec::from_iter(local.failed_backup.clone());
     let survey = match survey {
         // No list of members would be true of both clusters.
-        Err(_) if split.is_some() => Survey::default(),
+        Err(_) if split.is_some() => MemberReports::default(),
         Err(error @ CtlError::Clusters(_)) => {
             problems.push(error.to_string());
-            Survey::default()
+            MemberReports::default()
         }
         survey => survey?,
     };
@@ -202,7 +202,7 @@ pub(crate) fn status(
 
 /// Has one of the endpoints count its keys, and describes its data. Its new status replaces the old one,
 /// because a count may find corruption.
-fn count_keys(client: &Client, survey: &mut Survey) -> Option<String> {
+fn count_keys(client: &Client, survey: &mut MemberReports) -> Option<String> {
     let mut nodes = survey.nodes.values_mut();
     let node = nodes.find(|node| client.endpoints().contains(&node.endpoint))?;
     let dir = node.status.storage.data_dir.clone()?;
@@ -230,7 +230,7 @@ fn print_table(rows: Vec<MemberRow>) -> Result<(), CtlError> {
 }
 
 /// The IDs of the nodes that are ready.
-fn ready_nodes(client: &Client, survey: &Survey) -> BTreeSet<u64> {
+fn ready_nodes(client: &Client, survey: &MemberReports) -> BTreeSet<u64> {
     let nodes = survey.nodes.values();
     let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
     let ready = request_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
@@ -275,7 +275,7 @@ fn notes_on_corruption(node: &ReachableNode) -> Vec<String> {
 }
 
 /// What is wrong with the cluster as a whole.
-fn problems_of_cluster(survey: &Survey) -> Vec<String> {
+fn problems_of_cluster(survey: &MemberReports) -> Vec<String> {
     let mut problems = Vec::new();
     for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
         let id = status.node_id;
@@ -292,7 +292,7 @@ fn problems_of_cluster(survey: &Survey) -> Vec<String> {
 }
 
 /// Names the node with the most up-to-date log, because only that one may begin a new cluster.
-fn without_leader(survey: &Survey, members: &[Member]) -> String {
+fn without_leader(survey: &MemberReports, members: &[Member]) -> String {
     let mut text = NO_LEADER.to_owned();
     let responding = || survey.nodes.values().map(|node| &node.status);
     let Some(best) = responding()
@@ -453,7 +453,7 @@ fn problems_of_node(
 /// What is wrong with a node whose status could not be read. `None` if no problem is known: the
 /// node's API may merely be closed to this machine.
 fn problem_of_silent_node(
-    survey: &Survey,
+    survey: &MemberReports,
     leader: Option<u64>,
     id: u64,
     member: Option<&Member>,

@@ -12,7 +12,6 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{LockedSource, Source};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -23,10 +22,11 @@ use crate::model::raft_metadata::LogId;
 use crate::model::rfc3339;
 use crate::os::exit::Exit;
 use crate::protocol::api::responses::Position;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::backup_contents::Contents;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::backup;
-use crate::rows::backup_contents::Contents;
 use crate::sqlite::vfs::arriving_pages::ArrivingPages;
 use crate::store;
 use crate::telemetry::Chain;
@@ -287,7 +287,7 @@ fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError
     Ok(VerifiedBackup {
         path: path.display().to_string(),
         format: match (identity.kind, identity.version) {
-            (Kind::Sqlite, _) => "sqlite".to_owned(),
+            (FileKind::Sqlite, _) => "sqlite".to_owned(),
             (_, version) => format!("redb v{}", version.unwrap_or_default()),
         },
         keys: pairs.rows,

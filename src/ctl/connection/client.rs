@@ -16,7 +16,7 @@ use super::endpoints::{self, Endpoints};
 use super::refusal_kind::RefusalKind;
 use super::tls::{self, AnyCertificate, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::ctl::error::{CtlError, EndpointFailure};
 use crate::ctl::{ConnectionOptions, output};
@@ -62,13 +62,13 @@ impl Client {
     }
 
     /// Asks the node on this machine that has these settings.
-    pub(crate) fn of_node(settings: &Sections) -> Result<Self, CtlError> {
+    pub(crate) fn of_node(settings: &Settings) -> Result<Self, CtlError> {
         Self::for_endpoints(endpoints::of_node(settings), &ConnectionOptions::default())
     }
 
     /// Like [`Self::of_node`], with exactly this token.
     pub(crate) fn of_node_with_token(
-        settings: &Sections,
+        settings: &Settings,
         token: &Secret,
     ) -> Result<Self, CtlError> {
         let mut endpoints = endpoints::of_node(settings);
@@ -78,7 +78,7 @@ impl Client {
 
     /// Like [`Self::of_node`], for the health routes only. The node presents its former certificate
     /// until it is reloaded, so any is accepted, and no token is sent.
-    pub(crate) fn for_probe(settings: &Sections) -> Self {
+    pub(crate) fn for_probe(settings: &Settings) -> Self {
         let urls = endpoints::of_node(settings).urls;
         let sender = Sender::new(
             USER_AGENT,

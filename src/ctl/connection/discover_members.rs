@@ -42,7 +42,7 @@ pub(crate) struct ReachableNode {
 
 /// All that the nodes report.
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(crate) struct MemberReports {
     /// The nodes that answer, by id.
     pub(crate) nodes: BTreeMap<u64, ReachableNode>,
     /// The nodes that answer with the id of one in `nodes`: the same node under another URL, or a
@@ -79,7 +79,7 @@ impl ReachableNode {
     }
 }
 
-impl Survey {
+impl MemberReports {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
     /// node answers, or if the endpoints do not decide between two clusters.
     pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {

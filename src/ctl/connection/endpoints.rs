@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
 use super::token::{self, ReadEnvironment};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::config::{self, ConfigError};
 use crate::ctl::ConnectionOptions;
@@ -176,7 +176,7 @@ pub(crate) fn local_address(listen: SocketAddr) -> SocketAddr {
 }
 
 /// The node on this machine that has these settings.
-pub(super) fn of_node(settings: &Sections) -> Endpoints {
+pub(super) fn of_node(settings: &Settings) -> Endpoints {
     let http = &settings.http;
     let address = local_address(http.listen);
     let tls_pin = http.tls().map(|(certificate, _)| LocalCertificate {

@@ -19,7 +19,7 @@ use super::read_text;
 use super::service::{PackagedService, SERVICE_USER, drop_ins, environment};
 use super::systemd::{UnitFacts, systemctl};
 use crate::config::rewrite::{NewSetting, with_settings};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable::{self, system_files, system_files::FileOwner};
@@ -188,7 +188,7 @@ impl RunningNode {
     }
 
     /// The node's settings and certificates.
-    fn read(&self) -> Result<(Sections, Vec<CertificateDer<'static>>), CtlError> {
+    fn read(&self) -> Result<(Settings, Vec<CertificateDer<'static>>), CtlError> {
         let root = PathBuf::from(format!("/proc/{}/root", self.process.pid));
         let node = self.clone();
         let new_root = root.clone();
@@ -200,7 +200,7 @@ impl RunningNode {
 
     /// The node's user can name any file in the configuration. So this thread takes on the node's view of the
     /// files and its permissions, for good.
-    fn read_as_node(&self, root: &Path) -> io::Result<(Sections, Vec<CertificateDer<'static>>)> {
+    fn read_as_node(&self, root: &Path) -> io::Result<(Settings, Vec<CertificateDer<'static>>)> {
         let status = Process::new(self.process.pid).and_then(|it| it.status());
         let status = status.map_err(io::Error::other)?;
         unshare(CloneFlags::CLONE_FS)?;

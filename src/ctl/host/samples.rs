@@ -15,7 +15,7 @@ use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::migration::detect::summary::DataSummary;
 use crate::model::raft_metadata::{Membership, NodeAddress};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";
@@ -43,7 +43,7 @@ pub(super) fn config(text: &str) -> LoadedConfig {
 }
 
 /// The state machine of a cluster with these members.
-pub(super) fn data(backend: Kind, members: &[u64]) -> DataSummary {
+pub(super) fn data(backend: FileKind, members: &[u64]) -> DataSummary {
     let mut membership = Membership::default();
     for id in members {
         let addr = format!("10.0.0.{id}:7000");

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::fs::durable;
 use crate::redb::header::Header;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read;
 
@@ -14,7 +14,7 @@ use crate::sqlite::read;
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// redb or SQLite.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Identifies the content. For redb, see [`Header::fingerprint`]. For SQLite, it is a hash of
     /// file lengths and modification times.
     pub fingerprint: String,
@@ -31,7 +31,7 @@ pub struct Identity {
 impl Identity {
     /// Whether the file has redb's format v2, which legacy nodes use.
     #[must_use]
-    pub fn is_legacy(&self) -> bool {
+    pub(crate) fn is_legacy(&self) -> bool {
         self.version == Some(2)
     }
 
@@ -78,11 +78,11 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
     if !metadata.is_file() {
         return not_a_database("not a regular file");
     }
-    let kind = Kind::of(file).map_err(read)?;
+    let kind = FileKind::of(file).map_err(read)?;
     let identity = match kind {
-        Kind::Empty => return not_a_database("it is empty"),
-        Kind::Unknown => return not_a_database("its first bytes match neither format"),
-        Kind::Sqlite => Identity {
+        FileKind::Empty => return not_a_database("it is empty"),
+        FileKind::Unknown => return not_a_database("its first bytes match neither format"),
+        FileKind::Sqlite => Identity {
             kind,
             fingerprint: read::fingerprint(path, &metadata),
             version: None,
@@ -90,7 +90,7 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
             recovers: false,
             length: metadata.len(),
         },
-        Kind::Redb => {
+        FileKind::Redb => {
             let header_error = SourceError::header(path);
             let header = Header::read(file).map_err(header_error)?;
             let commit = header.commit().map_err(header_error)?;

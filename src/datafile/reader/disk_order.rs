@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::{Reader, Source};
-use crate::rows::sink::{RowSink, StopScan};
 use crate::fs::durable;
 use crate::redb::check::Trees;
 use crate::redb::leaves::Leaf;
-use crate::redb::overlay::Overlay;
+use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::tables;
 use crate::rows::merge_sort::{Sorted, Sorter, require_room};
 use crate::rows::read_error::{SourceError, Unsortable};
+use crate::rows::sink::{RowSink, StopScan};
 
 /// About how many of the sorted rows are compared with what the backend reads.
 const COMPARED_ROWS: u64 = 100;
@@ -47,7 +47,9 @@ impl Source {
     pub(crate) fn set_sort_dir(&mut self, dir: &Path) {
         let is_needless = match (&self.reader, &self.overlay) {
             (Reader::Sqlite(reader), _) => !reader.is_worth_sorting(),
-            (_, overlay) => overlay.as_ref().is_none_or(Overlay::fits_into_memory),
+            (_, overlay) => overlay
+                .as_ref()
+                .is_none_or(ReadOnlyOverlay::fits_into_memory),
         };
         if !is_needless {
             self.sorting = Sorting::Wanted(dir.to_owned());

@@ -1,11 +1,11 @@
 //! The idempotent writes that a source remembers.
 
-use crate::rows::sink::{IdempotentSink, StopScan};
 use super::{Reader, Source};
 use crate::model::idempotency::IdempotencyRecord;
-use crate::redb::tables;
 use crate::redb::error::RedbError;
+use crate::redb::tables;
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::{IdempotentSink, StopScan};
 
 impl Source {
     /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns

@@ -19,7 +19,7 @@ const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 ///
 /// # Errors
 /// When another process holds an exclusive lock on the source, or the lock cannot be taken.
-pub fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
+pub(crate) fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     match fs2::FileExt::try_lock_shared(file) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

@@ -9,7 +9,7 @@ mod page_by_page;
 mod peek;
 mod raft_log;
 pub(crate) mod salvage;
-pub mod stream;
+pub(crate) mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unknown_tables;
@@ -21,9 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
-use crate::sqlite::InterruptHandle;
 use self::disk_order::Sorting;
-pub use self::lock::lock_shared;
+pub(crate) use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub(crate) use self::page_by_page::CheckedPairs;
 pub(crate) use self::peek::legacy_node_ids;
@@ -31,21 +30,17 @@ use crate::model::checksum::{Coverage, RowSum};
 use crate::model::expiry::Expiries;
 use crate::model::{later_legacy, raft_metadata};
 use crate::redb::check::{CommitChoice, LeafCheck, Trees};
-use crate::redb::overlay::Overlay;
+use crate::redb::error::RedbError;
+use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::read::RedbReader;
 use crate::redb::tables;
-use crate::rows::kind::Kind;
-use crate::rows::metadata::Metadata;
-use crate::redb::error::RedbError;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::read::SqliteReader;
 use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
+use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
 use crate::rows::sink::RowSink;
-
-
-
-
-
+use crate::sqlite::InterruptHandle;
+use crate::sqlite::read::SqliteReader;
 
 #[derive(Debug)]
 enum Reader {
@@ -55,11 +50,11 @@ enum Reader {
 
 /// A source that is held under a shared lock and not opened yet.
 #[derive(Debug)]
-pub struct LockedSource {
+pub(crate) struct LockedSource {
     path: PathBuf,
     identity: Identity,
     file: File,
-    overlay: Option<Overlay>,
+    overlay: Option<ReadOnlyOverlay>,
     stop: Arc<AtomicBool>,
     commit: CommitChoice,
 }
@@ -72,12 +67,12 @@ impl LockedSource {
     /// # Errors
     /// When the file is missing, inaccessible or in use, its header is not that of a database, or
     /// it has a hot rollback journal.
-    pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
+    pub(crate) fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let file = open_file(path)?;
         lock_shared(path, &file)?;
         // Identify it only under the lock: another process may have written to it until then.
         let mut identity = identity_of(path, &file)?;
-        if identity.kind == Kind::Sqlite {
+        if identity.kind == FileKind::Sqlite {
             lock_sqlite(path, &file)?;
             identity = identity_of(path, &file)?;
         }
@@ -92,10 +87,10 @@ impl LockedSource {
     ) -> Result<Self, SourceError> {
         let read = SourceError::read(path);
         let overlay = match identity.kind {
-            Kind::Sqlite => None,
+            FileKind::Sqlite => None,
             _ => {
                 let file = file.try_clone().map_err(read)?;
-                Some(Overlay::new(file, Arc::clone(&stop)).map_err(read)?)
+                Some(ReadOnlyOverlay::new(file, Arc::clone(&stop)).map_err(read)?)
             }
         };
         Ok(Self {
@@ -126,19 +121,19 @@ impl LockedSource {
     /// The overlay through which a redb source is read. Its counters show the progress
     /// of opening.
     #[must_use]
-    pub fn overlay(&self) -> Option<Overlay> {
+    pub(crate) fn overlay(&self) -> Option<ReadOnlyOverlay> {
         self.overlay.clone()
     }
 
     /// What the source is.
     #[must_use]
-    pub fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
     /// The read-only descriptor.
     #[must_use]
-    pub fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
@@ -146,7 +141,7 @@ impl LockedSource {
     ///
     /// # Errors
     /// When it cannot be read, is corrupt, is no file of Aspen, or a stop was requested.
-    pub fn open(self) -> Result<Source, SourceError> {
+    pub(crate) fn open(self) -> Result<Source, SourceError> {
         let opened = match self.trees() {
             None => SqliteReader::open(&self.path).map(Reader::Sqlite)?,
             Some(trees) => {
@@ -178,7 +173,7 @@ pub struct Source {
     path: PathBuf,
     identity: Identity,
     reader: Reader,
-    overlay: Option<Overlay>,
+    overlay: Option<ReadOnlyOverlay>,
     stop: Arc<AtomicBool>,
     commit: CommitChoice,
     rebuilt_bookkeeping: bool,
@@ -217,14 +212,14 @@ impl Source {
 
     /// The overlay through which a redb source is read.
     #[must_use]
-    pub fn overlay(&self) -> Option<Overlay> {
+    pub(crate) fn overlay(&self) -> Option<ReadOnlyOverlay> {
         self.overlay.clone()
     }
 
     /// Whether a row may have `limit` bytes or more: only then is a scan for such a row worthwhile.
     /// Meaningful after [`check_integrity`](Self::check_integrity). Always false for SQLite.
     #[must_use]
-    pub fn may_hold_huge_value(&self, limit: u64) -> bool {
+    pub(crate) fn may_hold_huge_value(&self, limit: u64) -> bool {
         self.overlay
             .as_ref()
             .is_some_and(|overlay| overlay.largest_read() >= limit)
@@ -233,7 +228,7 @@ impl Source {
     /// Whether the integrity check had to rebuild the allocator's bookkeeping in memory: the rows
     /// are verified, but the file has a defect.
     #[must_use]
-    pub fn rebuilt_bookkeeping(&self) -> bool {
+    pub(crate) fn rebuilt_bookkeeping(&self) -> bool {
         self.rebuilt_bookkeeping
     }
 
@@ -267,7 +262,7 @@ impl Source {
     ///
     /// # Errors
     /// When the file cannot be read, is corrupt or does not fit `role`, or a stop was requested.
-    pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
+    pub(crate) fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
         self.check(role, LeafCheck::Always)
     }
 
@@ -337,8 +332,8 @@ impl Source {
     ///
     /// # Errors
     /// When it has changed, or cannot be inspected.
-    pub fn require_unchanged(&self) -> Result<(), SourceError> {
-        if self.identity.kind != Kind::Sqlite {
+    pub(crate) fn require_unchanged(&self) -> Result<(), SourceError> {
+        if self.identity.kind != FileKind::Sqlite {
             return Ok(());
         }
         let now = identity_of(&self.path, &self.file)?;
@@ -426,7 +421,7 @@ impl Source {
     ///
     /// # Errors
     /// When it cannot be read.
-    pub fn newest_record(&self) -> Result<Option<String>, SourceError> {
+    pub(crate) fn newest_record(&self) -> Result<Option<String>, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.newest_record()?),
             _ => Ok(None),

@@ -3,14 +3,14 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use crate::redb::tables::FileRole;
 use super::{LockedSource, Reader, Source, unless_stopped};
-use crate::rows::sink::RowSink;
+use crate::redb::error::RedbError;
 use crate::redb::header::Header;
 use crate::redb::read::RedbReader;
 use crate::redb::tables;
-use crate::redb::error::RedbError;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::RowSink;
 
 impl LockedSource {
     /// Opens a redb file that fits `role`. Whatever is then read from it can be trusted.
@@ -82,7 +82,7 @@ impl CheckedPairs {
     /// Adds the corrupt range to the `error` of a scan from `first`. It names no key without `prefix`,
     /// because the client may have no right to see that.
     pub(crate) fn locate(&self, error: SourceError, first: &str, prefix: &str) -> SourceError {
-        let SourceError::Damaged { path, mut source } = error else {
+        let SourceError::Corrupt { path, mut source } = error else {
             return error;
         };
         if let Some(gap) = self.tables.first_gap(tables::KV, first) {
@@ -93,9 +93,10 @@ impl CheckedPairs {
             source = RedbError::Redb(Box::new(CorruptRange {
                 after: name(gap.after, "start"),
                 before: name(gap.before, "end"),
-            })).into();
+            }))
+            .into();
         }
-        SourceError::Damaged { path, source }
+        SourceError::Corrupt { path, source }
     }
 }
 
@@ -109,7 +110,7 @@ struct CorruptRange {
 impl SourceError {
     /// What [`CheckedPairs::locate`] has added.
     pub(crate) fn corrupt_range(&self) -> Option<String> {
-        let Self::Damaged { source, .. } = self else {
+        let Self::Corrupt { source, .. } = self else {
             return None;
         };
         match source.downcast_ref()? {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::lock::require_readable_sqlite;
-use crate::redb::tables::FileRole;
 use super::{LockedSource, Reader, Source, identify};
 use crate::redb::check::CommitChoice;
 use crate::redb::read::{EntryScan, RedbReader};
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
 /// The table of a legacy node's `metadata.redb`: from the node's id to a record.
@@ -37,7 +37,7 @@ impl Source {
 
     fn unlocked(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let (file, identity) = identify(path)?;
-        if identity.kind == Kind::Sqlite {
+        if identity.kind == FileKind::Sqlite {
             require_readable_sqlite(path)?;
         }
         let mut unopened = LockedSource::new(path, file, identity, stop)?;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::rows::sink::EntrySink;
 use super::{Reader, Source};
+use crate::redb::error::RedbError;
 use crate::redb::read::{EntryScan, RedbReader};
 use crate::redb::tables;
-use crate::redb::error::RedbError;
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::EntrySink;
 
 impl Source {
     /// How many entries the log has.

@@ -5,9 +5,7 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::redb::tables::FileRole;
 use super::{Reader, Source};
-use crate::rows::sink::StopScan;
 use crate::fs::{durable, names};
 use crate::model::checksum::RowSum;
 use crate::os::exit::Exit;
@@ -16,17 +14,12 @@ use crate::redb::cursor::salvage::Loss;
 use crate::redb::orphans::{self, Gap};
 use crate::redb::read::RedbReader;
 use crate::redb::tables;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
+use crate::rows::salvaged::{LostKeys, OtherTables, Salvaged, SalvagedSink, compare_with_checksum};
+use crate::rows::sink::StopScan;
 use crate::sqlite::pages::PageFile;
 use crate::sqlite::{OpenError, salvage};
-use crate::rows::salvaged::{SalvagedSink, Salvaged, OtherTables, LostKeys, compare_with_checksum};
-
-
-
-
-
-
-
 
 /// Hands every readable pair of the state machine `path` to `sink`, in any order. `opened` is the result
 /// of opening it, which corruption may have prevented.
@@ -117,7 +110,6 @@ fn is_unreadable(error: &SourceError) -> bool {
         error => [Exit::Data, Exit::Io].contains(&error.exit()),
     }
 }
-
 
 impl Source {
     fn salvage_redb(

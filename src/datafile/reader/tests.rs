@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::*;
 use crate::os::exit::Exit;
 use crate::redb::header::Header;
-use crate::rows::order_hash::OrderHash;
 use crate::redb::tree;
+use crate::rows::order_hash::OrderHash;
 use crate::sqlite::SCHEMA;
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
@@ -329,7 +329,7 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
     assert!(!leaves(&path, &mut |_, _| {}));
     // The check of the source then finds it on its walk in key order.
     let error = sorted(&path).unwrap_err();
-    assert!(matches!(error, SourceError::Damaged { .. }), "{error}");
+    assert!(matches!(error, SourceError::Corrupt { .. }), "{error}");
 }
 
 /// It was called corrupt, with the advice to put a backup in its place.

@@ -1,10 +1,8 @@
 //! Refuses a source that has data which a copy would leave behind.
 
 use super::{Reader, Source};
-use crate::rows::read_error::SourceError;
 use crate::redb::tables::FileRole;
-
-
+use crate::rows::read_error::SourceError;
 
 impl Source {
     /// Fails if a redb file lacks a table of `role`, or has rows that a copy would lose. A SQLite
@@ -14,11 +12,11 @@ impl Source {
             return Ok(());
         };
         let found = reader.tables().map_err(|error| self.corrupt(error))?;
-        let wrong_content = |why| {
+        let wrong_content = |reason| {
             Err(SourceError::WrongContent {
                 path: self.path.clone(),
                 wanted: role.name(),
-                why,
+                reason,
             })
         };
         for needed in role.required_tables() {

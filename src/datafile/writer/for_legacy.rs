@@ -13,16 +13,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::model::digest::Digester;
-use crate::rows::read_error::SourceError;
-use crate::redb::build::legacy_snapshot;
 use crate::datafile::reader::Source;
+use crate::model::digest::Digester;
 use crate::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
+use crate::redb::build::legacy_snapshot;
 use crate::redb::build::v2;
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
+use crate::rows::read_error::SourceError;
 use crate::rows::stream::{Feed, ReadSummary};
 use crate::rows::write_error::TargetError;
 use crate::sqlite::build::{self, Purpose, Unverified};
@@ -38,7 +38,7 @@ fn legacy_part(metadata: &Metadata) -> Metadata {
 
 /// Makes the state machine in the empty `file`, which is at `path`. Returns the file if it is SQLite.
 pub(crate) fn build(
-    kind: Kind,
+    kind: FileKind,
     path: &Path,
     file: &File,
     feed: Feed,
@@ -47,7 +47,7 @@ pub(crate) fn build(
 ) -> Result<Option<Unverified>, TargetError> {
     let metadata = &legacy_part(metadata);
     match kind {
-        Kind::Sqlite => {
+        FileKind::Sqlite => {
             let pairs = feed.pairs_only();
             build::build(path, Purpose::StateMachine, pairs, metadata, stop).map(Some)
         }
@@ -79,7 +79,9 @@ pub(crate) fn verify(
 
 /// The length of a legacy snapshot of the verified `source`, or one byte more. Holds one pair at a time.
 pub(crate) fn snapshot_length(source: &Source) -> Result<u64, SourceError> {
-    let mut bytes = legacy_snapshot::Encoder::new(&source.metadata()?.records).finish().len() as u64;
+    let mut bytes = legacy_snapshot::Encoder::new(&source.metadata()?.records)
+        .finish()
+        .len() as u64;
     let mut pair = Vec::new();
     source.scan(&mut |key, value| {
         pair.clear();

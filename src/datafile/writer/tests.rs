@@ -229,7 +229,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
         Err(TargetError::Digest { .. }) => Found::Digest,
         Err(TargetError::Metadata { .. }) => Found::Metadata,
         Err(TargetError::Idempotency { .. }) => Found::Idempotency,
-        Err(TargetError::Damaged { .. }) => Found::Corruption,
+        Err(TargetError::Corrupt { .. }) => Found::Corruption,
         Err(TargetError::Engine { .. }) => Found::Backend,
         Err(other) => panic!("{other}"),
     }
@@ -466,7 +466,7 @@ fn a_redb_copy_is_verified_with_its_idempotent_writes() {
             let as_expected = match differs {
                 true => matches!(found, TargetError::Idempotency { .. }),
                 // What is remembered is right, and could not be found by its key.
-                false => matches!(found, TargetError::Damaged { .. }),
+                false => matches!(found, TargetError::Corrupt { .. }),
             };
             assert!(as_expected, "{found}");
         }

@@ -9,7 +9,7 @@ use crate::config::sections::HttpSection;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
 #[derive(Clone)]
-pub struct ListenerAccess(Arc<AccessRules>);
+pub(crate) struct ListenerAccess(Arc<AccessRules>);
 
 struct AccessRules {
     tls: Option<ListenerTls>,
@@ -72,7 +72,7 @@ impl ListenerAccess {
 
     /// `http` or `https`.
     #[must_use]
-    pub fn scheme(&self) -> &'static str {
+    pub(crate) fn scheme(&self) -> &'static str {
         match self.0.tls {
             Some(_) => "https",
             None => "http",

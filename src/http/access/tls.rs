@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use tokio_rustls::TlsAcceptor;
 
-pub use crate::net::certificate::TlsError;
+pub(crate) use crate::net::certificate::TlsError;
 use crate::net::certificate::{self, SettingNames};
 use crate::telemetry::counters;
 

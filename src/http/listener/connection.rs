@@ -73,19 +73,19 @@ const MAX_BUFFER: usize = 64 * 1024;
 
 /// How long a client may take.
 #[derive(Clone, Copy, Debug)]
-pub struct Timeouts {
+pub(crate) struct Timeouts {
     /// From the first byte of a request's head to its last byte. For the first request, the time
     /// starts when the connection opens. A TLS handshake has the same limit.
-    pub head: Duration,
+    pub(crate) head: Duration,
     /// Between a response and the next request.
-    pub idle: Duration,
+    pub(crate) idle: Duration,
     /// Between bytes of a body, in either direction.
-    pub stall: Duration,
+    pub(crate) stall: Duration,
     /// For each MiB of a response that waits in memory, in addition to one `stall`.
-    pub mebibyte: Duration,
+    pub(crate) mebibyte: Duration,
     /// For reading and discarding the client's input after the last response. Once the node stops, it
     /// also replaces `head`, `idle` and `stall`.
-    pub linger: Duration,
+    pub(crate) linger: Duration,
 }
 
 impl Default for Timeouts {

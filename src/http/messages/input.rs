@@ -316,7 +316,7 @@ fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// When the body is not understood.
-pub fn next_leader(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
+pub(crate) fn next_leader(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
     let requests::Lead { id } = body(bytes)?;
     Ok(id)
 }
@@ -475,7 +475,7 @@ pub(crate) fn accept(query: Option<&str>) -> Result<bool, ApiError> {
 ///
 /// # Errors
 /// When the query is not understood.
-pub fn readyz_flags(query: Option<&str>) -> Result<(bool, bool), ApiError> {
+pub(crate) fn readyz_flags(query: Option<&str>) -> Result<(bool, bool), ApiError> {
     let [verbose, restart] = parameters(query, ["verbose", "restart"])?;
     Ok((
         flag("verbose", verbose.as_deref())?,
@@ -497,7 +497,7 @@ fn flag(name: &str, value: Option<&str>) -> Result<bool, ApiError> {
 ///
 /// # Errors
 /// When the query is not understood.
-pub fn digest_index(query: Option<&str>) -> Result<Option<u64>, ApiError> {
+pub(crate) fn digest_index(query: Option<&str>) -> Result<Option<u64>, ApiError> {
     let [at] = parameters(query, ["at"])?;
     let at = at.map(|text| text.parse()).transpose();
     at.map_err(|_| ApiError::bad_request("the parameter `at` is not the index of an entry"))
@@ -507,7 +507,7 @@ pub fn digest_index(query: Option<&str>) -> Result<Option<u64>, ApiError> {
 ///
 /// # Errors
 /// When the query has a parameter.
-pub fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
+pub(crate) fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
     let [] = parameters(query, [])?;
     Ok(())
 }

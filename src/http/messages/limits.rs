@@ -29,17 +29,17 @@ use super::error::{ApiError, Code};
 use crate::model::limits::MAX_VALUE_BYTES;
 
 /// Maximum bytes of a request's body: twice the largest value, to leave room for JSON escapes.
-pub const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
+pub(crate) const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Pairs per page when the client gives no limit.
-pub const DEFAULT_PAGE: usize = 100;
+pub(crate) const DEFAULT_PAGE: usize = 100;
 /// Maximum pairs per page.
 pub const MAX_PAGE: usize = 1000;
 /// Maximum bytes of a page's keys and values, unless a single pair is larger.
-pub const MAX_PAGE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// The largest `max_lag`, in milliseconds: a day. A client that accepts older data needs no bound.
-pub const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
+pub(crate) const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Seconds that a watch waits unless the client says otherwise: less than the timeouts of proxies.
 pub(crate) const DEFAULT_WAIT: u64 = 10;
@@ -49,7 +49,7 @@ pub(crate) const MAX_WAIT: u64 = 300;
 /// Maximum concurrent requests. Monitoring requests and `/admin/shutdown` count, but are answered
 /// above the limit too. A small request holds at most `SMALL_BYTES` in each direction, so this
 /// limit bounds the memory of all small requests.
-pub const MAX_REQUESTS: usize = 1024;
+pub(crate) const MAX_REQUESTS: usize = 1024;
 /// Maximum size of a body or a response that needs no share.
 const SMALL_BYTES: usize = 16 << 10;
 /// The memory budget of all larger bodies: two bodies of the maximum size.

@@ -16,8 +16,8 @@ use crate::migration::history::Record;
 use crate::model::rfc3339;
 use crate::os::own_unit;
 use crate::protocol::api::responses;
-use crate::raft::{Consistency, RaftStatus};
 use crate::raft::identity::recovery_record::RecoveryRecord;
+use crate::raft::{Consistency, RaftStatus};
 use crate::telemetry::recent_events::{RecentEvent, recent};
 
 /// Enough for millions of keys. The rest of the status must arrive even if the disk hangs.

@@ -31,7 +31,7 @@ pub struct MigrateArguments {
     pub verify: bool,
     /// Report that every key was verified, and the checksum of all data. This is the default
     #[arg(long)]
-    pub full_verify: bool,
+    pub(crate) full_verify: bool,
     /// Write a state machine for the legacy release, and a Raft log in the same directory. Name the
     /// target state-machine.db to get SQLite, which is the safer legacy backend. Any other name
     /// gives redb
@@ -45,7 +45,7 @@ pub struct MigrateArguments {
     pub json: bool,
     /// Print only errors and warnings
     #[arg(long, short, conflicts_with = "json")]
-    pub quiet: bool,
+    pub(crate) quiet: bool,
 }
 
 const EXAMPLES: &str = "\

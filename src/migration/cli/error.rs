@@ -9,7 +9,7 @@ use crate::os::exit::Exit;
 
 /// Why the tool failed.
 #[derive(Debug, thiserror::Error)]
-pub enum OfflineError {
+pub(crate) enum OfflineError {
     /// A node or another tool holds the lock.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -25,7 +25,7 @@ impl OfflineError {
     /// The exit code for this error. A run that a signal interrupted has not done its work, so it
     /// exits with [`Exit::TemporaryFailure`], which means "try again".
     #[must_use]
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Lock(error) => error.exit(),
             Self::Migration(MigrationError::Stopped) => Exit::TemporaryFailure,

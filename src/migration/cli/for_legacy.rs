@@ -1,14 +1,14 @@
 //! `--for-legacy`: the checks that the conversion shares with its dry run, and then either of them.
 
 use super::error::ToolError;
-use crate::migration::convert::{Conversion, convert, survey};
+use crate::migration::convert::{Conversion, convert, convert_dry};
 use crate::migration::history::Record;
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
 use crate::os::system_resources::memory;
 use crate::redb::build::legacy_snapshot;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// Makes the state machine and the Raft log for the legacy release, unless this is a dry run. Also
 /// returns the limits of that release which matter for this data.
@@ -20,7 +20,7 @@ pub(super) fn run(
     let found = rollback_to_legacy::inspect(request.source, request.target_kind, control)
         .map_err(|error| error.normalize(request.target, 0))?;
     let mut extra_bytes = 0;
-    if request.target_kind != Kind::Sqlite {
+    if request.target_kind != FileKind::Sqlite {
         // Format v2 leaves pages half empty, which takes at most twice the bytes of the pairs.
         let slack = 2 * found.snapshot_bytes;
         extra_bytes = space_for_snapshot(found.snapshot_bytes)? + slack;
@@ -30,7 +30,7 @@ pub(super) fn run(
         ..*request
     };
     let record = if dry_run {
-        survey(request, control)?
+        convert_dry(request, control)?
     } else {
         let converted = convert(request, control)?;
         rollback_to_legacy::publish(converted, request.target, &found.log, control)?

@@ -18,7 +18,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::MigrateArguments;
-pub use self::error::OfflineError;
+pub(crate) use self::error::OfflineError;
 use self::error::ToolError;
 use self::output::Output;
 use super::detect::messages::report;
@@ -27,15 +27,15 @@ use crate::datafile::reader::identify;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, IfExists, convert_with, preflight, survey_at};
+use crate::migration::convert::{Conversion, IfExists, checks, convert_dry_at, convert_with};
 use crate::migration::history::{Record, RunInfo};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
-use crate::migration::{MigrationError, live, survey_log};
+use crate::migration::{MigrationError, dry_run_log, live};
 use crate::os::exit::Exit;
 use crate::os::{system_resources, threads};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
 /// How often the tool checks whether a signal asked it to stop.
@@ -203,13 +203,13 @@ fn check_overrides(
 
 /// The backend to which a source of `kind` is converted. Fails if a node would take the target for a
 /// file of the source's backend.
-fn other_backend(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolError> {
+fn other_backend(kind: FileKind, source: &Path, target: &Path) -> Result<FileKind, ToolError> {
     match kind {
-        Kind::Redb if target.ends_with(names::STATE_MACHINE_REDB) => {
+        FileKind::Redb if target.ends_with(names::STATE_MACHINE_REDB) => {
             Err(ToolError::NamedLikeRedb(target.to_owned()))
         }
-        Kind::Redb => Ok(Kind::Sqlite),
-        _ if !target.ends_with(names::STATE_MACHINE_SQLITE) => Ok(Kind::Redb),
+        FileKind::Redb => Ok(FileKind::Sqlite),
+        _ if !target.ends_with(names::STATE_MACHINE_SQLITE) => Ok(FileKind::Redb),
         _ if source.ends_with(names::STATE_MACHINE_REDB) => {
             Err(ToolError::AlreadySqlite(source.to_owned()))
         }
@@ -249,7 +249,7 @@ fn check_only(
     if !files_to_retire.is_empty() {
         // The node's next start will also convert a legacy Raft log in this directory, so check
         // that log and count the space that it needs.
-        extra_bytes = survey_log(&log, control)?;
+        extra_bytes = dry_run_log(&log, control)?;
         files_to_retire.extend((extra_bytes > 0).then_some(log));
     }
     let with_log = Conversion {
@@ -257,9 +257,8 @@ fn check_only(
         files_to_retire: &files_to_retire,
         ..*request
     };
-    let record = survey_at(&with_log, overrides.commit, control)?;
-    if let Some(warning) = preflight::warning_of_reserve(request.source, with_log.planned_writes())
-    {
+    let record = convert_dry_at(&with_log, overrides.commit, control)?;
+    if let Some(warning) = checks::warning_of_reserve(request.source, with_log.planned_writes()) {
         output.warn(&warning);
     }
     Ok(record)

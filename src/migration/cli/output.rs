@@ -18,7 +18,7 @@ use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::os::exit::Exit;
 use crate::rows::control::VerifiedPart;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::write_error::TargetError;
 use crate::telemetry::{Chain, visible_lines};
 
@@ -31,7 +31,7 @@ pub(super) struct Output<'a> {
     /// The Raft log that is made in addition, if the target is for the legacy release.
     legacy_log: Option<PathBuf>,
     /// The backends of the source and of the target.
-    backends: Mutex<(Kind, Kind)>,
+    backends: Mutex<(FileKind, FileKind)>,
     bar: Mutex<Option<(Phase, ProgressBar)>>,
     /// Whether standard error is a terminal.
     has_terminal: bool,
@@ -40,9 +40,9 @@ pub(super) struct Output<'a> {
 }
 
 /// The name of a backend, spelled as in the guide.
-fn backend_name(kind: Kind) -> &'static str {
+fn backend_name(kind: FileKind) -> &'static str {
     match kind {
-        Kind::Sqlite => "SQLite",
+        FileKind::Sqlite => "SQLite",
         _ => "redb",
     }
 }
@@ -60,7 +60,7 @@ impl<'a> Output<'a> {
         Self {
             arguments,
             legacy_log: arguments.for_legacy.then(legacy_log),
-            backends: Mutex::new((Kind::Redb, Kind::Sqlite)),
+            backends: Mutex::new((FileKind::Redb, FileKind::Sqlite)),
             bar: Mutex::new(None),
             has_terminal: std::io::stderr().is_terminal(),
             failure: Mutex::new(None),
@@ -137,14 +137,14 @@ impl<'a> Output<'a> {
     }
 
     /// Prints the heading, and remembers the backends for the later lines.
-    pub(super) fn begin(&self, from: Kind, to: Kind) {
+    pub(super) fn begin(&self, from: FileKind, to: FileKind) {
         *self.backends.lock() = (from, to);
         let (from_label, to_label) = (backend_name(from), backend_name(to));
         self.line("Aspen State Machine Migration Tool");
         self.line("===================================");
         // The spaces after the labels are exactly as in the guide, although the paths do not line
         // up.
-        let gap = if (from, to) == (Kind::Redb, Kind::Sqlite) {
+        let gap = if (from, to) == (FileKind::Redb, FileKind::Sqlite) {
             "  "
         } else {
             " "
@@ -223,7 +223,7 @@ impl<'a> Output<'a> {
             ));
             return;
         }
-        if to == Kind::Sqlite {
+        if to == FileKind::Sqlite {
             self.line("  1. Backup the original redb file");
             self.line("  2. Update configuration to use SQLite storage");
         } else {

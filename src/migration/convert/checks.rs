@@ -14,19 +14,19 @@ use nix::unistd::AccessFlags;
 use self::copy_size::CopySize;
 use super::backup;
 use crate::config::values::BackupKind;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{Source, identify};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names, reserve};
 use crate::migration::MigrationError;
-pub use crate::migration::error::preflight_problem::{Problem, Problems};
+pub(crate) use crate::migration::error::failed_check::{Problem, Problems};
 use crate::model::idempotency;
 use crate::os::threads;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::{SourceError, Unsortable};
 
 /// Bytes that must stay free after the migration, so that the node can write its Raft log.
-pub const RESERVE_BYTES: u64 = 16 << 20;
+pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
 /// What an empty redb file takes in addition.
@@ -38,7 +38,7 @@ const NEEDED_INODES: u64 = 10;
 
 /// Whether the free space exceeds a quick upper bound, or the rows must be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FreeSpace {
+pub(crate) enum FreeSpace {
     /// The free space exceeds an upper bound of what the migration writes, or its amount is unknown.
     /// The backup can then be made while the source's integrity is checked.
     Plenty,
@@ -48,11 +48,11 @@ pub enum FreeSpace {
 
 /// The writes that a migration plans.
 #[derive(Clone, Copy, Debug)]
-pub struct PlannedWrites<'a> {
+pub(crate) struct PlannedWrites<'a> {
     /// The copy's path.
     pub target: &'a Path,
     /// The copy's backend.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The backup, when one is made.
     pub backup: Option<BackupKind>,
     /// Bytes that are written in addition to the copy and the backup.
@@ -66,7 +66,7 @@ pub struct PlannedWrites<'a> {
 ///
 /// # Errors
 /// When the free space cannot be queried.
-pub fn check(
+pub(crate) fn check(
     source: &Source,
     planned: PlannedWrites<'_>,
 ) -> Result<(FreeSpace, Vec<Problem>), DurableError> {
@@ -117,14 +117,14 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     problems.extend(check_inodes(dir));
     let retired = planned.files_to_retire.iter();
     problems.extend(retired.flat_map(|path| check_movable(path, planned.backup)));
-    if planned.kind == Kind::Sqlite
+    if planned.kind == FileKind::Sqlite
         && !attributes_and_quota::shares_memory(dir, &names::temporary(planned.target))
     {
         problems.push(Problem::NoSharedMemory(dir.to_owned()));
     }
     problems.extend(check_threads());
     let stays = |path: &PathBuf| !planned.files_to_retire.contains(path);
-    if planned.kind == Kind::Sqlite
+    if planned.kind == FileKind::Sqlite
         && let Some(path) = stray_companion(planned.target).filter(stays)
     {
         problems.push(Problem::InTheWay(path));
@@ -135,7 +135,7 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
 /// An upper bound of the bytes that the backup and the copy of `source` take, without the overhead
 /// of each row. Returns 0 if the size of `source` cannot be read.
 #[must_use]
-pub fn estimate_backup_and_copy_bytes(source: &Path, backup: Option<BackupKind>) -> u64 {
+pub(crate) fn estimate_backup_and_copy_bytes(source: &Path, backup: Option<BackupKind>) -> u64 {
     /// SQLite takes most for keys of a little more than 1000 bytes: each index entry then has an
     /// overflow page. redb takes most for long keys, too (see [`CopySize::bytes`]).
     const MAX_GROWTH: u64 = 8;
@@ -160,11 +160,11 @@ pub(crate) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
 
 /// The result of [`dry_run_with_warning`].
 #[derive(Debug)]
-pub struct LiveDryRun {
+pub(crate) struct LiveDryRun {
     /// How many rows there are.
     pub rows: u64,
     /// The problems that would prevent the migration.
-    pub problems: Vec<Problem>,
+    pub(crate) problems: Vec<Problem>,
 }
 
 /// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next
@@ -208,7 +208,7 @@ pub(crate) fn dry_run_with_warning<E: From<DurableError>>(
 ///
 /// # Errors
 /// When the source or the file system fails.
-pub fn check_rows(
+pub(crate) fn check_rows(
     source: &mut Source,
     planned: PlannedWrites<'_>,
 ) -> Result<Vec<Problem>, MigrationError> {
@@ -231,7 +231,7 @@ pub fn check_rows(
 ///
 /// # Errors
 /// When the source fails.
-pub fn check_row_sizes(
+pub(crate) fn check_row_sizes(
     source: &mut Source,
     planned: PlannedWrites<'_>,
 ) -> Result<Vec<Problem>, SourceError> {
@@ -315,9 +315,9 @@ pub(crate) fn check_replaceable(
 
 /// Finds the problems that prevent creating, renaming and removing files in `dir`.
 fn check_directory(dir: &Path) -> Vec<Problem> {
-    if let Some(why) = attributes_and_quota::of_directory(dir) {
+    if let Some(reason) = attributes_and_quota::of_directory(dir) {
         let path = dir.to_owned();
-        return vec![Problem::Immovable { path, why }];
+        return vec![Problem::Immovable { path, reason }];
     }
     match nix::unistd::access(dir, AccessFlags::W_OK | AccessFlags::X_OK) {
         Ok(()) => Vec::new(),
@@ -330,7 +330,7 @@ fn check_directory(dir: &Path) -> Vec<Problem> {
 fn check_movable(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
     match attributes_and_quota::of_file(&path) {
-        Some(why) => Some(Problem::Immovable { path, why }),
+        Some(reason) => Some(Problem::Immovable { path, reason }),
         None if backup == Some(BackupKind::Link) => check_linkable(path),
         None => None,
     }
@@ -343,9 +343,9 @@ fn check_linkable(path: PathBuf) -> Option<Problem> {
     if backup::with_fingerprint(&path, &identity.fingerprint).is_some() {
         return None;
     }
-    let why = attributes_and_quota::link_error(&file, &names::temporary_backup(&path))?;
-    let why = why.to_string();
-    Some(Problem::NoLink { path, why })
+    let reason = attributes_and_quota::link_error(&file, &names::temporary_backup(&path))?;
+    let reason = reason.to_string();
+    Some(Problem::NoLink { path, reason })
 }
 
 /// Tries to start as many threads at once as a migration needs.

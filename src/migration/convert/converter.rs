@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use super::original_file::Original;
-use crate::datafile::reader::stream::stream;
-use super::preflight::{self, FreeSpace};
+use super::checks::{self, FreeSpace};
 use super::publish::{NewBackup, Unpublished, file_for_copy};
+use super::source_file::SourceFile;
 use super::{Conversion, Converted, backup, fail_on_problems, open_source};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
+use crate::datafile::reader::stream::stream;
 use crate::datafile::writer::for_legacy;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
@@ -24,8 +23,9 @@ use crate::migration::history::{Record, Seconds};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
 use crate::redb::build::v3;
+use crate::redb::tables::FileRole;
 use crate::rows::expected::Expected;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::stream::ReadSummary;
@@ -40,7 +40,7 @@ pub(crate) struct Converter<'a> {
     overrides: &'a SourceOverrides,
     control: &'a Control<'a>,
     source: Source,
-    original: Arc<Original>,
+    original: Arc<SourceFile>,
     /// Whether the preflight has verified the source's checksums already.
     is_source_checked: bool,
     seconds: Seconds,
@@ -73,7 +73,7 @@ impl<'a> Converter<'a> {
         let normalize = |error: MigrationError| error.normalize(request.target, 0);
         let mut source = open_source::open(request.source, overrides.commit, control)
             .map_err(|error| normalize(error.into()))?;
-        let original = Original::of(&source).map_err(|error| normalize(error.into()))?;
+        let original = SourceFile::of(&source).map_err(|error| normalize(error.into()))?;
         source.set_sort_dir(durable::parent(request.target));
         let mut converter = Self {
             request,
@@ -84,7 +84,7 @@ impl<'a> Converter<'a> {
             is_source_checked: false,
             seconds: Seconds::default(),
         };
-        match converter.preflight() {
+        match converter.run_checks() {
             Ok(()) => Ok(converter),
             Err(error) => Err(converter.explain(error)),
         }
@@ -198,13 +198,13 @@ impl<'a> Converter<'a> {
     /// Checks disk space, permissions and file systems. If space is tight, the rows are measured before
     /// the backup takes any of it. They are also checked after any problem, so that the operator sees
     /// all problems at once.
-    fn preflight(&mut self) -> Result<(), MigrationError> {
+    fn run_checks(&mut self) -> Result<(), MigrationError> {
         let planned = self.request.planned_writes();
-        let (space, mut problems) = preflight::check(&self.source, planned)?;
+        let (space, mut problems) = checks::check(&self.source, planned)?;
         if space == FreeSpace::Tight || !problems.is_empty() {
             let started = Instant::now();
             open_source::check(&mut self.source, FileRole::StateMachine, self.control)?;
-            problems.extend(preflight::check_rows(&mut self.source, planned)?);
+            problems.extend(checks::check_rows(&mut self.source, planned)?);
             self.seconds.check = started.elapsed().as_secs_f64();
             self.is_source_checked = true;
         }
@@ -218,9 +218,10 @@ impl<'a> Converter<'a> {
         let started = Instant::now();
         open_source::check_before_copy(source, self.control)?;
         self.seconds.check = started.elapsed().as_secs_f64();
-        if self.request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES) {
+        if self.request.target_kind == FileKind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
+        {
             let planned = self.request.planned_writes();
-            fail_on_problems(preflight::check_row_sizes(source, planned)?)?;
+            fail_on_problems(checks::check_row_sizes(source, planned)?)?;
         }
         Ok(())
     }
@@ -247,7 +248,7 @@ impl<'a> Converter<'a> {
         let request = self.request;
         let mut record = request.record(&self.source, &copy.read, &copy.metadata, self.seconds);
         record.backup = backup.as_ref().map(|new| new.backup.path.clone());
-        if request.target_kind == Kind::Sqlite && !request.for_legacy {
+        if request.target_kind == FileKind::Sqlite && !request.for_legacy {
             store_record(&copy.temporary.path, &record)?;
         }
         durable::fsync(&copy.temporary.file, &copy.temporary.path)?;
@@ -263,7 +264,7 @@ impl<'a> Converter<'a> {
     /// is needed.
     fn explain(self, error: MigrationError) -> MigrationError {
         let error = self.original.explain(error, self.request.backup.is_some());
-        preflight::with_needed_bytes(error, self.source, self.request.planned_writes())
+        checks::with_needed_bytes(error, self.source, self.request.planned_writes())
     }
 }
 
@@ -293,7 +294,7 @@ pub(super) fn write_copy(
                 kind if request.for_legacy => {
                     for_legacy::build(kind, path, file, feed, metadata, stop)
                 }
-                Kind::Sqlite => {
+                FileKind::Sqlite => {
                     build::build(path, Purpose::StateMachine, feed, metadata, stop).map(Some)
                 }
                 _ => v3::build(path, file, feed, metadata, stop).map(|()| None),
@@ -331,7 +332,14 @@ fn compare(
 fn store_record(path: &Path, record: &Record) -> Result<(), MigrationError> {
     let connection = sqlite::open(path, Access::Write).map_err(TargetError::from)?;
     let failed = TargetError::sqlite("write the record to", path);
-    sqlite::migration_record::insert(&connection, &record.id, &record.completed_at, &record.source_fingerprint, record).map_err(failed)?;
+    sqlite::migration_record::insert(
+        &connection,
+        &record.id,
+        &record.completed_at,
+        &record.source_fingerprint,
+        record,
+    )
+    .map_err(failed)?;
     connection.close().map_err(|(_, source)| failed(source))?;
     Ok(())
 }

@@ -3,15 +3,15 @@
 //!
 //! - `converter`: the steps up to a durable copy: open, back up, copy, verify.
 //! - `publish`: the rename of the copy, which is the commit point.
-//! - [`preflight`]: checks space, permissions, file systems and the size of rows.
+//! - [`checks`]: checks space, permissions, file systems and the size of rows.
 //! - `open_source`: opens and checks a source, and reports the progress.
 //!
 //! Any step may fail safely. Until [`Converted::publish_to`] renames the copy, a failure removes every
 //! file that this run made. Only a backup stays, if the source has changed or lost its name.
 
+pub(crate) mod checks;
 mod converter;
 pub(crate) mod open_source;
-pub mod preflight;
 mod publish;
 
 use std::fs::File;
@@ -21,22 +21,22 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use self::backup::Backup;
+use self::checks::{PlannedWrites, Problem, Problems};
 pub(super) use self::converter::Converter;
-use self::original_file::Original;
-use self::preflight::{PlannedWrites, Problem, Problems};
 pub use self::publish::IfExists;
 pub(super) use self::publish::{NewBackup, Unpublished, file_for_copy, rename_into_place};
+use self::source_file::SourceFile;
 use super::MigrationError;
 use super::detect::standalone::SourceOverrides;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::progress::{Control, MigrationEvent};
 use crate::config::values::BackupKind;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable::DurableError;
 use crate::model::rfc3339;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::stream::ReadSummary;
@@ -49,7 +49,7 @@ pub struct Conversion<'a> {
     /// The file to create.
     pub target: &'a Path,
     /// Its backend.
-    pub target_kind: Kind,
+    pub target_kind: FileKind,
     /// Whether the target is for the legacy release. It then lacks the data that a legacy node does
     /// not know. A redb file has format v2 and a snapshot. What these two add to its size belongs in
     /// `extra_bytes`.
@@ -162,7 +162,7 @@ impl Converted {
     }
 
     /// The source's file.
-    pub(super) fn original(&self) -> &Arc<Original> {
+    pub(super) fn original(&self) -> &Arc<SourceFile> {
         &self.unpublished.original
     }
 }
@@ -197,12 +197,15 @@ pub(crate) fn convert_with(
 ///
 /// # Errors
 /// When a problem would prevent the conversion.
-pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
-    survey_at(request, CommitChoice::Last, control)
+pub fn convert_dry(
+    request: &Conversion<'_>,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
+    convert_dry_at(request, CommitChoice::Last, control)
 }
 
-/// Like [`survey`], for this `commit` of the source.
-pub(crate) fn survey_at(
+/// Like [`convert_dry`], for this `commit` of the source.
+pub(crate) fn convert_dry_at(
     request: &Conversion<'_>,
     commit: CommitChoice,
     control: &Control<'_>,
@@ -211,9 +214,9 @@ pub(crate) fn survey_at(
         control.observer.event(&MigrationEvent::Opening);
         let mut source = open_source::open(request.source, commit, control)?;
         let planned = request.planned_writes();
-        let (_, mut problems) = preflight::check(&source, planned)?;
+        let (_, mut problems) = checks::check(&source, planned)?;
         open_source::check(&mut source, FileRole::StateMachine, control)?;
-        problems.extend(preflight::check_rows(&mut source, planned)?);
+        problems.extend(checks::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
         let rows = source.rows()?;
         control.observer.event(&MigrationEvent::Counted(rows));
@@ -236,7 +239,7 @@ pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationEr
     Err(MigrationError::Preflight(Problems(problems)))
 }
 
-pub mod backup;
-pub mod original_file;
+pub(crate) mod backup;
+pub(crate) mod source_file;
 #[cfg(test)]
 mod tests;

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::backup;
-use crate::sqlite::InterruptHandle;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{Identity, LockedSource, Source};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
 use crate::redb::check::CommitChoice;
-use crate::redb::overlay::Overlay;
+use crate::redb::overlay::ReadOnlyOverlay;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
+use crate::sqlite::InterruptHandle;
 
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -105,7 +105,7 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
 
 /// The handles that measure the progress of a long step and interrupt it.
 struct ProgressProbe {
-    overlay: Option<Overlay>,
+    overlay: Option<ReadOnlyOverlay>,
     interrupter: Option<InterruptHandle>,
     /// The estimate of [`bytes_to_read`].
     total: u64,
@@ -184,7 +184,7 @@ mod tests {
         let (observer, file) = (Done(sender), tempfile::tempfile().unwrap());
         file.set_len(4096).unwrap();
         let control = Control::new(&observer);
-        let overlay = Overlay::new(file, Arc::default()).unwrap();
+        let overlay = ReadOnlyOverlay::new(file, Arc::default()).unwrap();
         let probe = ProgressProbe {
             overlay: Some(overlay.clone()),
             interrupter: None,

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::backup::Backup;
-use super::original_file::Original;
-use super::preflight::{self, Problem};
+use super::checks::{self, Problem};
+use super::source_file::SourceFile;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::progress::{Control, MigrationEvent};
 use crate::os::seccomp;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
 /// Makes the empty file for a copy of `source`.
@@ -40,12 +40,12 @@ pub(crate) fn file_for_copy(
 pub(crate) fn rename_into_place(
     copy: &TemporaryFile,
     target: &Path,
-    original: Option<&Original>,
+    original: Option<&SourceFile>,
 ) -> Result<(), MigrationError> {
     copy.lock_and_check_name()?;
     // The preflight checked this too, but a companion file may have appeared since then.
-    if Kind::of(&copy.file).map_err(SourceError::read(&copy.path))? == Kind::Sqlite
-        && let Some(path) = preflight::stray_companion(target)
+    if FileKind::of(&copy.file).map_err(SourceError::read(&copy.path))? == FileKind::Sqlite
+        && let Some(path) = checks::stray_companion(target)
     {
         return Err(MigrationError::InTheWay(Problem::InTheWay(path)));
     }
@@ -67,7 +67,7 @@ pub enum IfExists {
 /// A complete, durable copy that still has its temporary name, together with its source and the
 /// source's backup.
 pub(crate) struct Unpublished {
-    pub(crate) original: Arc<Original>,
+    pub(crate) original: Arc<SourceFile>,
     pub(crate) backup: Option<NewBackup>,
     pub(crate) temporary: TemporaryFile,
 }
@@ -125,12 +125,12 @@ impl Unpublished {
 /// name.
 pub(crate) struct NewBackup {
     pub(super) backup: Backup,
-    original: Arc<Original>,
+    original: Arc<SourceFile>,
     kept: bool,
 }
 
 impl NewBackup {
-    pub(crate) fn new(backup: Backup, original: &Arc<Original>, control: &Control<'_>) -> Self {
+    pub(crate) fn new(backup: Backup, original: &Arc<SourceFile>, control: &Control<'_>) -> Self {
         control.observer.event(&MigrationEvent::BackupMade {
             source: original.path(),
             backup: &backup.path,

@@ -16,24 +16,24 @@ use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
 use crate::migration::MigrationError;
 use crate::redb::header::{Header, HeaderError};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
 /// A source, identified by its open file and its fingerprint, not only by its path.
 #[derive(Debug)]
-pub struct Original {
+pub(crate) struct SourceFile {
     path: PathBuf,
     handle: ExaminedFile,
-    kind: Kind,
+    kind: FileKind,
     fingerprint: String,
 }
 
-impl Original {
+impl SourceFile {
     /// The file that `source` reads.
     ///
     /// # Errors
     /// When the file cannot be inspected.
-    pub fn of(source: &Source) -> Result<Self, SourceError> {
+    pub(crate) fn of(source: &Source) -> Result<Self, SourceError> {
         let file = source.file().try_clone();
         Self::new(source.path(), file, source.identity())
     }
@@ -79,7 +79,7 @@ impl Original {
     /// Fails if the content has changed since it was examined, or the disk cannot read it. A SQLite file
     /// is not compared: SQLite's own locks protect it, and its WAL may be checkpointed meanwhile.
     pub(crate) fn check_content(&self) -> Result<(), MigrationError> {
-        if self.kind == Kind::Sqlite {
+        if self.kind == FileKind::Sqlite {
             // SQLite reports the pages that it cannot read as corrupt.
             let read = self.handle.file().read_at(&mut [0], 0);
             read.map_err(SourceError::read(&self.path))?;
@@ -206,7 +206,7 @@ mod tests {
         let path = dir.path().join("source");
         drop(redb::Database::create(&path).unwrap());
         let (file, identity) = identify(&path).unwrap();
-        let original = Original::new(&path, Ok(file), &identity).unwrap();
+        let original = SourceFile::new(&path, Ok(file), &identity).unwrap();
         let error = || MigrationError::Source(SourceError::Missing("other".into()));
         let explained = |error| original.explain(error, false);
         assert!(matches!(explained(error()), MigrationError::Source(_)));
@@ -223,7 +223,7 @@ mod tests {
         let [path, backup] = ["source", "backup"].map(|name| dir.path().join(name));
         drop(redb::Database::create(&path).unwrap());
         let (file, identity) = identify(&path).unwrap();
-        let original = Original::new(&path, Ok(file), &identity).unwrap();
+        let original = SourceFile::new(&path, Ok(file), &identity).unwrap();
         let retire = || original.retire(Some(&backup), PathBuf::new);
         std::fs::create_dir(names::retired(&path)).unwrap();
         assert!(retire().is_err() && path.exists());

@@ -29,7 +29,7 @@ fn to_sqlite<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> C
     Conversion {
         source,
         target,
-        target_kind: Kind::Sqlite,
+        target_kind: FileKind::Sqlite,
         for_legacy: false,
         backup: None,
         extra_bytes: 0,
@@ -103,7 +103,7 @@ fn a_corrupt_source_is_reported_as_corrupt_on_a_disk_without_room_for_its_copy()
     let control = Control::new(&observer);
     let error = convert(&request, &control).err().unwrap();
     assert!(
-        matches!(error, MigrationError::Source(SourceError::Damaged { .. })),
+        matches!(error, MigrationError::Source(SourceError::Corrupt { .. })),
         "{error}"
     );
 }
@@ -146,7 +146,7 @@ fn no_log_for_the_legacy_release_stays_beside_a_foreign_file_that_took_the_targe
     some_leaves(&path);
     let run_info = RunInfo::now("a test");
     let request = Conversion {
-        target_kind: Kind::Redb,
+        target_kind: FileKind::Redb,
         for_legacy: true,
         ..to_sqlite(&path, &target, &run_info)
     };
@@ -208,7 +208,7 @@ fn the_copy_reports_a_corrupt_leaf_as_the_check_does() {
             let mut bytes = intact.clone();
             bytes[at as usize + offset] ^= 1;
             std::fs::write(&path, bytes).unwrap();
-            let expected = survey(&request, &control).unwrap_err();
+            let expected = dry_run(&request, &control).unwrap_err();
             for is_cached in [true, false] {
                 set_cached(&path, is_cached);
                 let error = convert(&request, &control).err().unwrap();

@@ -13,7 +13,7 @@
 //!
 //! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
 
-pub mod decide;
+pub(crate) mod decide;
 pub(crate) mod facts;
 pub(crate) mod messages;
 pub(crate) mod plan;

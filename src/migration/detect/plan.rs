@@ -8,12 +8,12 @@ use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
 use super::start_problem::StartProblem;
 use crate::config::cluster_record::ClusterRecord;
-use crate::redb::tables::FileRole;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::history::Record;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 
 /// The plan of a start. Its steps may be done only if there is no problem.
@@ -59,7 +59,7 @@ pub(crate) enum StartStep {
     BreakHardLink(PathBuf),
     /// Makes these keys permanent.
     ClearStaleTtls(Vec<String>),
-    CreateEmpty(Kind),
+    CreateEmpty(FileKind),
     /// The whole migration of a redb state machine, or its upgrade to the current format of redb. It
     /// also takes over a log that was checked and not yet taken over.
     Convert(RedbToConvert),
@@ -92,7 +92,7 @@ pub(crate) struct LogToTakeOver {
 pub(crate) struct RedbToConvert {
     pub(crate) path: PathBuf,
     pub(crate) commit: CommitChoice,
-    pub(crate) target: Kind,
+    pub(crate) target: FileKind,
     pub(crate) keys: u64,
 }
 
@@ -202,7 +202,7 @@ impl RedbToConvert {
         Self {
             path: dir.redb(),
             commit,
-            target: Kind::Sqlite,
+            target: FileKind::Sqlite,
             keys: 0,
         }
     }

@@ -29,8 +29,6 @@ pub(crate) enum PlanCaller {
     DryRunWhileRunning,
 }
 
-
-
 /// Who the node is, and who its peers are, by its settings.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfiguredNode {

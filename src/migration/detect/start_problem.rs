@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
-use crate::rows::read_error::SourceError;
 use super::decide::table::StartRefusal;
 use super::facts::host_evidence::HostEvidence;
 use super::facts::prior_data::PriorData;
@@ -16,6 +15,7 @@ use crate::config::values::Backend;
 use crate::migration::MigrationError;
 use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
+use crate::rows::read_error::SourceError;
 
 /// Why a node does not start.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub(crate) enum StartProblem {
     /// A member has lost its log, and with it its votes.
     LogMissing { members: Vec<u64>, files: NodeFiles },
     /// The legacy release has lost writes or the vote of a member. Peers are to reach it at `peer`.
-    SetBack {
+    LostWrites {
         invalid_state: InvalidLogState,
         peer: Option<String>,
         files: Box<NodeFiles>,
@@ -175,7 +175,7 @@ impl StartProblem {
             | Self::LogMismatch(..)
             | Self::LastCommitNeeded(_)
             | Self::LogMissing { .. }
-            | Self::SetBack { .. } => Exit::Data,
+            | Self::LostWrites { .. } => Exit::Data,
             Self::FileElsewhere(_)
             | Self::OtherNode { .. }
             | Self::OtherLegacyId { .. }
@@ -193,7 +193,8 @@ impl StartProblem {
         match self {
             Self::Failed(MigrationError::Refused(_) | MigrationError::Preflight(_)) => false,
             Self::Failed(error) => {
-                let is_later_legacy = matches!(error.source_error(), Some(SourceError::LaterLegacy(_)));
+                let is_later_legacy =
+                    matches!(error.source_error(), Some(SourceError::LaterLegacy(_)));
                 !is_later_legacy && error.exit() != Exit::Permission
             }
             _ => false,

@@ -3,18 +3,18 @@
 use std::path::PathBuf;
 
 use super::raft_log::stored_log::StoredLog;
-use crate::datafile::writer::for_legacy::snapshot_length;
 use super::standalone;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
+use crate::datafile::writer::for_legacy::snapshot_length;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
-use crate::migration::convert::preflight::{self, PlannedWrites};
+use crate::migration::convert::checks::{self, PlannedWrites};
 use crate::model::log_records::{IDENTITY, NodeIdentity};
 use crate::model::raft_metadata::{LogId, Membership};
 use crate::os::exit::Exit;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 
 /// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
 const ATTEMPTS: usize = 5;
@@ -33,7 +33,7 @@ pub(crate) struct DataSummary {
     pub(crate) state: PathBuf,
     pub(crate) log: PathBuf,
     /// By the content of `state`, whatever its name.
-    pub(crate) backend: Kind,
+    pub(crate) backend: FileKind,
     pub(crate) keys: u64,
     /// The lengths of both files.
     pub(crate) bytes: u64,
@@ -92,33 +92,31 @@ impl DataSummary {
     pub(crate) fn bytes_for_copy(&self) -> u64 {
         let planned = PlannedWrites {
             target: &self.state,
-            kind: Kind::Sqlite,
+            kind: FileKind::Sqlite,
             backup: None,
             extra_bytes: 0,
             files_to_retire: &[],
         };
         let measured = self
             .open()
-            .and_then(|source| preflight::measure(&source, planned).ok());
+            .and_then(|source| checks::measure(&source, planned).ok());
         match measured {
             Some((bytes, _)) => bytes,
-            None => self.state_length() + preflight::RESERVE_BYTES,
+            None => self.state_length() + checks::RESERVE_BYTES,
         }
     }
 
     /// The length of the snapshot that a legacy node makes of these rows; measured or estimated as
     /// in [`Self::bytes_for_copy`].
     pub(crate) fn legacy_snapshot_bytes(&self) -> u64 {
-        let measured = self
-            .open()
-            .and_then(|source| snapshot_length(&source).ok());
+        let measured = self.open().and_then(|source| snapshot_length(&source).ok());
         measured.unwrap_or_else(|| self.state_length())
     }
 
     /// Verifies all checksums of a redb state machine. A write meanwhile can look like corruption, so a
     /// failure counts only if the file has not changed.
     pub(crate) fn corruption(&self) -> Option<MigrationError> {
-        if self.backend != Kind::Redb {
+        if self.backend != FileKind::Redb {
             return None;
         }
         let modified = || {

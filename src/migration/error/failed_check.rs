@@ -74,16 +74,16 @@ pub enum Problem {
     ReadOnly(PathBuf),
     /// A file cannot be renamed or removed as planned, because of the file itself or of its
     /// directory.
-    #[error("{} can be neither renamed nor removed: {}", path.display(), reason(*why))]
+    #[error("{} can be neither renamed nor removed: {}", path.display(), explain(*reason))]
     Immovable {
         /// The file or directory.
         path: PathBuf,
         /// Why.
-        why: Obstacle,
+        reason: Obstacle,
     },
     /// The backup must be a hard link, but the file cannot be linked.
     #[error(
-        "cannot create a hard link to {} ({why}), but migration.backup = \"link\" needs one; \
+        "cannot create a hard link to {} ({reason}), but migration.backup = \"link\" needs one; \
          set migration.backup to \"auto\" or \"copy\"",
         path.display()
     )]
@@ -91,7 +91,7 @@ pub enum Problem {
         /// The file.
         path: PathBuf,
         /// The operating system's reason.
-        why: String,
+        reason: String,
     },
     /// The directory's file system cannot map a file into several processes.
     #[error(
@@ -128,7 +128,7 @@ pub enum Problem {
 }
 
 /// Why a file cannot be renamed or removed, and what to do about it.
-fn reason(reason: Obstacle) -> &'static str {
+fn explain(reason: Obstacle) -> &'static str {
     match reason {
         Obstacle::Mount => {
             "it is a mount of its own; mount the whole data directory instead of this file"
@@ -192,8 +192,8 @@ mod tests {
 
     #[test]
     fn the_message_for_an_impossible_hard_link_names_the_setting_to_change() {
-        let (path, why) = ("/data/file".into(), "Operation not permitted".to_owned());
-        let problem = Problem::NoLink { path, why };
+        let (path, reason) = ("/data/file".into(), "Operation not permitted".to_owned());
+        let problem = Problem::NoLink { path, reason };
         let message = problem.to_string();
         assert!(message.contains("migration.backup"), "{message}");
         assert_eq!(problem.exit(), Exit::Config);
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_moved_is_reported_with_its_remedy() {
-        for (why, remedy) in [
+        for (reason, remedy) in [
             (Obstacle::Mount, "mount the whole data directory"),
             (Obstacle::Immutable, "chattr -i"),
             (Obstacle::AppendOnly, "chattr -a"),
@@ -209,7 +209,7 @@ mod tests {
             (Obstacle::Refused, "chown"),
         ] {
             let path = "/data/file".into();
-            let message = Problem::Immovable { path, why }.to_string();
+            let message = Problem::Immovable { path, reason }.to_string();
             assert!(message.contains(remedy), "{message}");
         }
     }

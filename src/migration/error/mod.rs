@@ -1,12 +1,12 @@
 //! Why a migration failed or was stopped.
 //! It uses `planner::decide`, and no step.
 
-pub(crate) mod preflight_problem;
+pub(crate) mod failed_check;
 pub(crate) mod step;
 
 use std::path::{Path, PathBuf};
 
-use self::preflight_problem::{Problem, Problems};
+use self::failed_check::{Problem, Problems};
 use self::step::{BackupError, ForLegacyError, RaftLogError};
 use super::detect::decide::inspect::InspectError;
 use super::detect::decide::table::StartRefusal;
@@ -63,7 +63,7 @@ pub enum MigrationError {
         "no room in {}: {why}{}; {}, then try again",
         dir.display(),
         space_details(*why, *needed, *free),
-        why.cure()
+        why.remedy()
     )]
     DiskFull {
         /// The exhausted resource.
@@ -179,8 +179,8 @@ impl MigrationError {
     }
 
     /// Whether the log is that of a member which the legacy release has set back.
-    pub(crate) fn is_set_back(&self) -> bool {
-        matches!(self, Self::RaftLog(RaftLogError::SetBack { .. }))
+    pub(crate) fn has_lost_writes(&self) -> bool {
+        matches!(self, Self::RaftLog(RaftLogError::LostWrites { .. }))
     }
 
     /// Whether the migration ended because a stop was requested.
@@ -230,7 +230,7 @@ impl MigrationError {
                 Some(redb::Error::Io(error)) => Some(error),
                 _ => error.downcast_ref::<std::io::Error>(),
             };
-let sqlite_is_full = error.downcast_ref().is_some_and(sqlite::is_full);
+            let sqlite_is_full = error.downcast_ref().is_some_and(sqlite::is_full);
             let reason = io
                 .and_then(Exhausted::of)
                 .filter(|reason| reason.is_space());

@@ -95,7 +95,7 @@ pub enum RaftLogError {
          `aspen-node --dry-run` prints the commands that bring it back",
         path.display()
     )]
-    SetBack {
+    LostWrites {
         /// The log.
         path: PathBuf,
         /// What has happened to it.
@@ -112,7 +112,7 @@ impl RaftLogError {
             | Self::NonCanonical { path, .. }
             | Self::Misplaced { path, .. }
             | Self::Gap { path, .. }
-            | Self::SetBack { path, .. }
+            | Self::LostWrites { path, .. }
             | Self::Record { path, .. } => path,
         }
     }
@@ -158,7 +158,7 @@ pub enum ForLegacyError {
     LogExists(PathBuf),
     /// A metadata record or an entry of the log is corrupt.
     #[error("the Raft log {} cannot be read", log.display())]
-    Damaged {
+    Corrupt {
         /// The log.
         log: PathBuf,
         /// What is wrong.

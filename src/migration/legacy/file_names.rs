@@ -9,7 +9,7 @@ use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::hard_links::break_database_hard_links;
 use crate::migration::progress::{Control, MigrationEvent};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::{self, Access, OpenError};
 
@@ -19,7 +19,7 @@ pub(in crate::migration) fn rename(
     to: &Path,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    if identify(from).is_ok_and(|(_, identity)| identity.kind == Kind::Sqlite) {
+    if identify(from).is_ok_and(|(_, identity)| identity.kind == FileKind::Sqlite) {
         absorb_wal(from, control)?;
     }
     durable::rename_new(from, to)?;

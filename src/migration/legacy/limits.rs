@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// The most pairs that the SQLite backend applies in one `SetMulti`.
 const MAX_PAIRS: usize = 100;
@@ -42,14 +42,14 @@ pub(crate) enum LegacyLimit {
 }
 
 /// The limits that such data meets or may meet on the legacy `backend`.
-pub(crate) fn limits(backend: Kind, data: DataShape) -> Vec<LegacyLimit> {
+pub(crate) fn limits(backend: FileKind, data: DataShape) -> Vec<LegacyLimit> {
     let DataShape {
         snapshot_bytes,
         members,
         most_pairs,
     } = data;
     let mut limits = Vec::new();
-    if backend == Kind::Sqlite {
+    if backend == FileKind::Sqlite {
         limits.push(LegacyLimit::PairsPerWrite { most_pairs });
     } else {
         limits.push(LegacyLimit::RedbSnapshot);
@@ -60,7 +60,7 @@ pub(crate) fn limits(backend: Kind, data: DataShape) -> Vec<LegacyLimit> {
             members,
         });
     }
-    if backend == Kind::Sqlite && snapshot_bytes > MAX_SQLITE_VALUE_BYTES {
+    if backend == FileKind::Sqlite && snapshot_bytes > MAX_SQLITE_VALUE_BYTES {
         limits.push(LegacyLimit::ValueSize { snapshot_bytes });
     }
     limits
@@ -145,12 +145,15 @@ mod tests {
             let limits = limits(backend, data).into_iter();
             limits.map(LegacyLimit::is_exceeded).collect()
         };
-        let sqlite = Kind::Sqlite;
+        let sqlite = FileKind::Sqlite;
         assert_eq!(exceeded(sqlite, 10 << 20, 1, 100), [false]);
         assert_eq!(exceeded(sqlite, 10 << 20, 3, 101), [true, false]);
         assert_eq!(exceeded(sqlite, (10 << 20) + 1, 1, 0), [false, true]);
         assert_eq!(exceeded(sqlite, 1_000_000_000, 3, 0), [false, true]);
         assert_eq!(exceeded(sqlite, 1_000_000_001, 3, 0), [false, true, true]);
-        assert_eq!(exceeded(Kind::Redb, 1_000_000_001, 3, 101), [false, true]);
+        assert_eq!(
+            exceeded(FileKind::Redb, 1_000_000_001, 3, 101),
+            [false, true]
+        );
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::datafile::reader::Source;
-use crate::rows::sink::StopScan;
 use crate::migration::MigrationError;
 use crate::migration::detect::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::error::step::RaftLogError;
@@ -13,6 +12,7 @@ use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
 use crate::model::raft_metadata::{self, LogId};
 use crate::redb::build::raft_log::{self, LogContents};
 use crate::redb::read::EntryScan;
+use crate::rows::sink::StopScan;
 
 /// Entries between two checks of the stop flag, and two progress reports.
 const ENTRIES_PER_REPORT: u64 = 1_000;

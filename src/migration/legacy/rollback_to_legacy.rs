@@ -17,10 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::limits::{DataShape, LegacyLimit, limits};
-use crate::datafile::writer::for_legacy::snapshot_length;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
-use crate::rows::sink::StopScan;
+use crate::datafile::writer::for_legacy::snapshot_length;
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Converted, IfExists, file_for_copy, rename_into_place};
@@ -31,12 +29,14 @@ use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE,
 use crate::model::raft_metadata::{self, LogId, RecordError};
 use crate::redb::build::v2;
 use crate::redb::read::EntryScan;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
+use crate::rows::sink::StopScan;
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
 #[derive(Debug, Default)]
-pub struct CheckedLog {
+pub(crate) struct CheckedLog {
     vote: Option<Vote>,
     /// The pairs of its largest `SetMulti`.
     most_pairs: usize,
@@ -53,7 +53,7 @@ pub(crate) struct Inspection {
 /// Checks the state machine `source` and its log, for the legacy `backend`. Reads all rows.
 pub(crate) fn inspect(
     source: &Path,
-    backend: Kind,
+    backend: FileKind,
     control: &Control<'_>,
 ) -> Result<Inspection, MigrationError> {
     let mut opened = Source::open(source, control.stop.clone())?;
@@ -80,7 +80,7 @@ impl CheckedLog {
     /// # Errors
     /// When the log is unreadable or corrupt, was not closed cleanly, is missing although its
     /// write-ahead log exists, or holds writes or membership changes after that entry.
-    pub fn beside(
+    pub(crate) fn beside(
         source: &Path,
         applied: Option<LogId>,
         control: &Control<'_>,
@@ -108,7 +108,7 @@ impl CheckedLog {
         applied: Option<LogId>,
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
-        let corrupt = |source| ForLegacyError::Damaged {
+        let corrupt = |source| ForLegacyError::Corrupt {
             log: log.clone(),
             source,
         };
@@ -171,18 +171,18 @@ impl CheckedLog {
 }
 
 /// The backend of the legacy release for which `target` is meant. Its name decides.
-pub(crate) fn backend_of(target: &Path) -> Kind {
+pub(crate) fn backend_of(target: &Path) -> FileKind {
     match target.ends_with(names::STATE_MACHINE_SQLITE) {
-        true => Kind::Sqlite,
-        false => Kind::Redb,
+        true => FileKind::Sqlite,
+        false => FileKind::Redb,
     }
 }
 
 /// The Raft log that a legacy node opens with the state machine `target`.
 #[must_use]
-pub fn log_of(target: &Path) -> PathBuf {
+pub(crate) fn log_of(target: &Path) -> PathBuf {
     durable::parent(target).join(match backend_of(target) {
-        Kind::Sqlite => names::LEGACY_SQLITE_LOG,
+        FileKind::Sqlite => names::LEGACY_SQLITE_LOG,
         _ => names::RAFT_LOG,
     })
 }
@@ -193,7 +193,7 @@ pub fn log_of(target: &Path) -> PathBuf {
 ///
 /// # Errors
 /// When the Raft log or its write-ahead log exists beside `target`.
-pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
+pub(crate) fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
     let parts = [
         names::RAFT_LOG,
         names::RAFT_LOG_WAL,
@@ -211,14 +211,14 @@ pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
 /// # Errors
 /// When anything fails or `control` says to stop. Neither file is there then, unless the state
 /// machine stays at `target` (see [`Converted::publish_to`]). In that case its log stays too.
-pub fn publish(
+pub(crate) fn publish(
     converted: Converted,
     target: &Path,
     log: &CheckedLog,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let path = log_of(target);
-    let corrupt = |source| ForLegacyError::Damaged {
+    let corrupt = |source| ForLegacyError::Corrupt {
         log: path.clone(),
         source,
     };

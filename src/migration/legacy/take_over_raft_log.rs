@@ -37,20 +37,19 @@ use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
 use crate::config::values::BackupKind;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
-use crate::migration::convert::original_file::Original;
+use crate::migration::convert::source_file::SourceFile;
 use crate::migration::convert::{
-    IfExists, NewBackup, Unpublished, backup, fail_on_problems, file_for_copy, open_source,
-    preflight,
+    IfExists, NewBackup, Unpublished, backup, checks, fail_on_problems, file_for_copy, open_source,
 };
 use crate::migration::detect::plan::LogToTakeOver;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
 use crate::redb::build::raft_log::{self, LogWriter};
+use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 use crate::rows::write_error::TargetError;
 
@@ -63,7 +62,7 @@ const APPLIED_TAIL_BYTES: u64 = 1 << 20;
 /// A legacy log that can be taken over, open and locked.
 pub(crate) struct LegacyLog {
     source: Source,
-    original: Arc<Original>,
+    original: Arc<SourceFile>,
     backup: BackupKind,
     tail: LogTail,
     examination_time: Duration,
@@ -115,8 +114,8 @@ pub(crate) fn needed_bytes_while_in_use(
 }
 
 fn needed_bytes(source: &Source, backup: BackupKind, entries: u64, bytes: u64) -> u64 {
-    let copy = preflight::max_redb_bytes(entries, bytes);
-    copy + FIXED_BYTES + preflight::backup_bytes(source, Some(backup))
+    let copy = checks::max_redb_bytes(entries, bytes);
+    copy + FIXED_BYTES + checks::backup_bytes(source, Some(backup))
 }
 
 /// Verifies all checksums of the log, and reads its end.
@@ -129,7 +128,7 @@ pub(crate) fn examine(
 ) -> Result<LegacyLog, MigrationError> {
     examine_with(path, backup, control, |control| {
         let mut source = open_source::open(path, log.commit, control)?;
-        let original = Original::of(&source)?;
+        let original = SourceFile::of(&source)?;
         open_source::check(&mut source, FileRole::RaftLog, control)?;
         let applied = log.state.last_applied.map_or(u64::MAX, |id| id.index);
         let tail = read(&source, applied_bytes(keep, &log.state), applied, control)?;
@@ -148,7 +147,7 @@ fn examine_end(
     examine_with(path, backup, control, |control| {
         let role = FileRole::RaftLog;
         let source = open_source::open_page_by_page(path, log.commit, role, control)?;
-        let original = Original::of(&source)?;
+        let original = SourceFile::of(&source)?;
         let applied = log.state.last_applied.map_or(0, |id| id.index);
         Ok((read(&source, keep, applied, control)?, original, source))
     })
@@ -171,7 +170,7 @@ fn examine_with(
     path: &Path,
     backup: BackupKind,
     control: &Control<'_>,
-    open: impl FnOnce(&Control<'_>) -> Result<(LogTail, Original, Source), MigrationError>,
+    open: impl FnOnce(&Control<'_>) -> Result<(LogTail, SourceFile, Source), MigrationError>,
 ) -> Result<LegacyLog, MigrationError> {
     let began = Instant::now();
     let opened = open(&control.reporting_to(&LogPhaseObserver(control.observer)));
@@ -244,7 +243,7 @@ impl LegacyLog {
 
     /// Fails if there is no room for the backup and the copy, or the log cannot be replaced.
     pub(crate) fn require_replaceable(&self) -> Result<(), MigrationError> {
-        let problems = preflight::check_replaceable(self.path(), self.needed_bytes(), self.backup)?;
+        let problems = checks::check_replaceable(self.path(), self.needed_bytes(), self.backup)?;
         fail_on_problems(problems)
     }
 

@@ -55,17 +55,17 @@ pub struct Member {
     #[schema(required)]
     pub(crate) http: Option<String>,
     /// Whether it votes; a learner does not.
-    pub voter: bool,
+    pub(crate) voter: bool,
     /// Replication lag: number of entries in the leader's Raft log that this member does not have
     /// yet.
     #[schema(required)]
     pub lag: Option<u64>,
     /// Milliseconds since the member last answered the leader; null if it never did.
     #[schema(required)]
-    pub last_heard_ms: Option<u64>,
+    pub(crate) last_heard_ms: Option<u64>,
     /// Whether the member has answered the leader within the last election timeout.
     #[schema(required)]
-    pub reachable: Option<bool>,
+    pub(crate) reachable: Option<bool>,
     /// The version of the peer protocol that this node and the member speak. Only in `/status`, and
     /// only while this node has a connection to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -10,7 +10,7 @@ use crate::model::raft_metadata::LogId;
 
 pub(crate) use super::live_migration::LiveMigration;
 pub(crate) use super::members::{Condition, Migrating};
-pub use super::members::{Member, Members};
+pub(crate) use super::members::{Member, Members};
 
 /// Part of the message of `not_yet` if the node that is to be added does not answer. Waiting seldom
 /// helps then, so `aspenctl` looks for these words.

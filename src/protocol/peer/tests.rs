@@ -142,32 +142,32 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-fn responses() -> Vec<Answer> {
+fn responses() -> Vec<PeerResponse> {
     vec![
-        Answer::Voted {
+        PeerResponse::Voted {
             vote: VOTE,
             granted: true,
             last_log_id: Some(AT),
         },
-        Answer::Transferred(Transferred::Accepted),
-        Answer::Written(vec![WriteResult::NotLeader]),
-        Answer::ReadIndex(Some(AT)),
-        Answer::Commanded(Err(Refusal::NotLeader)),
-        Answer::NoMember(7),
-        Answer::Disk {
+        PeerResponse::Transferred(Transferred::Accepted),
+        PeerResponse::Written(vec![WriteResult::NotLeader]),
+        PeerResponse::ReadIndex(Some(AT)),
+        PeerResponse::Commanded(Err(CommandRefusal::NotLeader)),
+        PeerResponse::NoMember(7),
+        PeerResponse::Disk {
             writes: true,
             leads: false,
         },
-        Answer::Digests(DigestReply::Reading),
-        Answer::Noted,
-        Answer::Condition(MemberCondition {
+        PeerResponse::Digests(DigestReply::Reading),
+        PeerResponse::Noted,
+        PeerResponse::Condition(MemberCondition {
             version: "v".into(),
             backend: "b".into(),
             applied: Some(7),
             free_bytes: None,
             last_backup: None,
         }),
-        Answer::LastVote(Some(VOTE)),
+        PeerResponse::LastVote(Some(VOTE)),
     ]
 }
 
@@ -189,13 +189,13 @@ fn commanded() -> Vec<CommandOutcome> {
     ]
 }
 
-fn refusals() -> Vec<Refusal> {
+fn refusals() -> Vec<CommandRefusal> {
     vec![
-        Refusal::NotLeader,
-        Refusal::NoMember("a".into()),
-        Refusal::Refused("b".into()),
-        Refusal::NotYet("c".into()),
-        Refusal::Unconfirmed,
+        CommandRefusal::NotLeader,
+        CommandRefusal::NoMember("a".into()),
+        CommandRefusal::Refused("b".into()),
+        CommandRefusal::NotYet("c".into()),
+        CommandRefusal::Unconfirmed,
     ]
 }
 
@@ -334,7 +334,7 @@ fn the_encoding_of_every_message_is_stable() {
         lines("SnapshotHead", &[snapshot()]),
         all(
             "SnapshotAnswer",
-            &[SnapshotAnswer::From(9), SnapshotAnswer::Done(VOTE)],
+            &[SnapshotResponse::From(9), SnapshotResponse::Done(VOTE)],
         ),
     ];
     let (encoded, known) = (encoded.concat(), KNOWN.concat());

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::protocol::peer::{Answer, Call, Comparison, DigestReply};
+use crate::protocol::peer::{Call, Comparison, DigestReply, PeerResponse};
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::is_leader;
 use crate::raft::storage::digest_at_index::Digests;
@@ -168,7 +168,7 @@ impl ComparisonTask {
                     return Some(self.comparison.poll_digests(at));
                 }
                 match self.request(*id, address, &Call::DigestsAt(at)).await? {
-                    Answer::Digests(reply) => Some(reply),
+                    PeerResponse::Digests(reply) => Some(reply),
                     _ => None,
                 }
             });
@@ -193,7 +193,7 @@ impl ComparisonTask {
         }
     }
 
-    async fn request(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
+    async fn request(&self, id: u64, address: &str, call: &Call) -> Option<PeerResponse> {
         let response = self.context.peers.call(id, address, call, CALL_TIME);
         response.await.ok()
     }
@@ -346,14 +346,14 @@ impl ComparisonState {
         let before = std::mem::replace(&mut *self.0.last_result.lock(), comparison.clone());
         match (before.groups.len() > 1, comparison.groups.len() > 1) {
             (_, true) if before.groups != comparison.groups => tracing::error!(
-                target: "aspen::raft::periodic_comparison",
+                target: "aspen::raft::corruption",
                 MESSAGE_ID = events::MEMBERS_DIFFER,
                 ASPEN_INDEX = comparison.at,
                 "The members hold different data: {}",
                 describe(&comparison)
             ),
             (true, false) => tracing::info!(
-                target: "aspen::raft::periodic_comparison",
+                target: "aspen::raft::corruption",
                 MESSAGE_ID = events::MEMBERS_AGREE,
                 ASPEN_INDEX = comparison.at,
                 "All members that were compared hold the same data again"

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backup_reach::BackupReach;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::os::exit::Exit;
 use crate::os::throttle;
 use crate::raft_log::{Log, LogError};
+use crate::redb::tables::FileRole;
 use crate::store::{StateMachine, StorageError};
 use crate::telemetry::Chain;
 

@@ -136,7 +136,7 @@ impl Scrubber {
             Ok(_) => {
                 if scrubbed.damage.is_none() {
                     tracing::info!(
-                        target: "aspen::raft::damage",
+                        target: "aspen::raft::corruption",
                         MESSAGE_ID = events::SCRUBBED,
                         ASPEN_DURATION_MS = scrubbed.milliseconds,
                         "A scrub has checked {} keys in {} ms",
@@ -175,7 +175,7 @@ impl Scrubber {
         };
         let message = format!("{cause}. The state machine is intact{step}");
         tracing::error!(
-            target: "aspen::raft::damage",
+            target: "aspen::raft::corruption",
             MESSAGE_ID = events::REPAIR_SOURCE_LOST,
             "A scrub has found that {message}. Check the disk (journalctl -k)"
         );

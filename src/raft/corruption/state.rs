@@ -251,7 +251,7 @@ impl CorruptionState {
             self.record(STOPPED_AT, b"");
             self.change_history(|history| history::add_repair(history, corruption.cause, how));
             tracing::info!(
-                target: "aspen::raft::damage",
+                target: "aspen::raft::corruption",
                 MESSAGE_ID = events::DAMAGE_REPAIRED,
                 "The state machine is intact again, because {how}"
             );
@@ -299,7 +299,7 @@ pub(crate) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), Log
 
 fn report_corruption(corruption: &Damage) {
     tracing::error!(
-        target: "aspen::raft::damage",
+        target: "aspen::raft::corruption",
         MESSAGE_ID = events::DATA_DAMAGED,
         "On this node, {corruption}"
     );

@@ -1,6 +1,6 @@
 //! The health of the disk: one value, on one channel, with one logger.
 //!
-//! `write_gate` records the lack of space, `snapshot` an offer that does not fit, `apply_blocked` the
+//! `write_gate` records the lack of space, `snapshot` an offer that does not fit, `shared_state` the
 //! locks of other processes, and `disk_stall` the work that does not advance. Everything else only reads.
 
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::telemetry::{events, milliseconds};
 
 /// How long writes wait for another process's lock, counted from when the node noticed the lock. A
 /// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
-pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
+pub(crate) const LOCK_TIME: Duration = Duration::from_secs(5);
 
 /// Shortest time between two messages about the reserve: free space may cross it again and again.
 const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +46,10 @@ impl DiskHealth {
     /// Why a snapshot, or writes that add data, are refused for lack of space, if they are.
     pub(crate) fn full(&self) -> Option<String> {
         let snapshot = self.refused_snapshot.as_ref().map(|it| it.reason.clone());
-        self.exhausted.clone().or(snapshot).or_else(|| self.low.clone())
+        self.exhausted
+            .clone()
+            .or(snapshot)
+            .or_else(|| self.low.clone())
     }
 
     /// Describes the stall, or else a disk that is too slow for reads.
@@ -64,12 +67,12 @@ impl DiskHealth {
 /// Where a node reports the lock of another process that it waits for. Clones share the report, so
 /// the caller of [`Node::start_with`](crate::raft::Node::start_with) can read it while the start waits.
 #[derive(Clone, Debug, Default)]
-pub struct LockReport(watch::Sender<DiskHealth>);
+pub(crate) struct LockReport(watch::Sender<DiskHealth>);
 
 impl LockReport {
     /// Describes the lock, its holder and its age, if the node waits for one.
     #[must_use]
-    pub fn current(&self) -> Option<String> {
+    pub(crate) fn current(&self) -> Option<String> {
         self.0.borrow().lock.as_ref().map(Lock::to_string)
     }
 }
@@ -118,7 +121,7 @@ impl HealthChannel {
     }
 
     /// Wakes the tasks that wait for a change, so that they check again.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.health.send_modify(|_| {});
     }
 
@@ -138,12 +141,12 @@ impl HealthChannel {
             *reported_low = now.low.is_some();
             match &now.low {
                 Some(low) => tracing::error!(
-                    target: "aspen::storage",
+                    target: "aspen::store",
                     MESSAGE_ID = events::DISK_FULL,
                     "No write is taken, except deletes: {low}"
                 ),
                 None => tracing::info!(
-                    target: "aspen::storage",
+                    target: "aspen::store",
                     MESSAGE_ID = events::DISK_RECOVERED,
                     "There is space again in {}: writes are taken",
                     self.dir.display()
@@ -152,12 +155,12 @@ impl HealthChannel {
         }
         match (&before.exhausted, &now.exhausted) {
             (None, Some(reason)) => tracing::error!(
-                target: "aspen::storage::enospc_retry",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_FULL,
                 "No write is confirmed: {reason}"
             ),
             (Some(_), None) => tracing::info!(
-                target: "aspen::storage::enospc_retry",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_RECOVERED,
                 "There is space again: the writes that waited go on"
             ),
@@ -169,14 +172,14 @@ impl HealthChannel {
         let dir = self.dir.display();
         match (&before.lock, &now.lock) {
             (None, Some(lock)) => tracing::warn!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DATABASE_BUSY,
                 ASPEN_PATH = %lock.database.display(),
                 "Nothing is applied for the moment: {}",
                 lock.description
             ),
             (Some(lock), None) => tracing::info!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DATABASE_FREE,
                 ASPEN_DURATION_MS = milliseconds(lock.since.elapsed()),
                 "The lock is gone after {} ms, entries are applied again",
@@ -186,7 +189,7 @@ impl HealthChannel {
         }
         match (&before.stall, &now.stall) {
             (None, Some(stall)) => tracing::warn!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_STALLED,
                 ASPEN_DATA_DIR = %dir,
                 "Writes to {dir} are delayed, and a much faster node leads if there is one: {stall}"
@@ -194,14 +197,14 @@ impl HealthChannel {
             // Once for each stall, because `waited` is its longest wait.
             (Some(before), Some(stall)) if before.waited < LONG_HANG && stall.hangs_long => {
                 tracing::warn!(
-                    target: "aspen::storage",
+                    target: "aspen::store",
                     MESSAGE_ID = events::DISK_STALLED,
                     ASPEN_DATA_DIR = %dir,
                     "Writes to {dir} are blocked, and another node leads if one can: {stall}"
                 );
             }
             (Some(stall), None) => tracing::info!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_ANSWERS,
                 ASPEN_DATA_DIR = %dir,
                 "The disk answers again; {} had to wait for up to {:.1} s",
@@ -212,13 +215,13 @@ impl HealthChannel {
         }
         match (before.slow, now.slow) {
             (None, Some(slow)) => tracing::warn!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_STALLED,
                 ASPEN_DATA_DIR = %dir,
                 "In {dir}, {slow}"
             ),
             (Some(_), None) => tracing::info!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DISK_ANSWERS,
                 ASPEN_DATA_DIR = %dir,
                 "The disk no longer delays reads"
@@ -242,7 +245,7 @@ pub(crate) struct Lock {
     pub(crate) since: Instant,
     pub(crate) database: PathBuf,
     /// Describes the lock and its holder.
-    pub(super) description: String,
+    pub(crate) description: String,
 }
 
 impl fmt::Display for Lock {

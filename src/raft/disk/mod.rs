@@ -1,7 +1,6 @@
 //! The state of this node's disk, and what follows from it: which writes may enter the log, and
 //! when applying waits.
 
-pub(crate) mod apply_blocked;
 pub(crate) mod health;
 mod unapplied_writes;
 pub(crate) mod usage;

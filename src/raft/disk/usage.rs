@@ -12,7 +12,7 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::blocking_pool::SIZES;
 use crate::raft_log::Log;
-use crate::store::disk_reserve::{Free, Space};
+use crate::store::disk_reserve::{Free, SpaceAccount};
 use crate::store::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
@@ -35,7 +35,7 @@ pub(crate) struct DiskUsage {
 pub(crate) struct DiskUsageReader {
     pub(crate) state_machine: Arc<StateMachine>,
     pub(crate) log: Log,
-    pub(crate) space: Arc<Space>,
+    pub(crate) space: Arc<SpaceAccount>,
     pub(crate) last: Arc<Mutex<DiskUsage>>,
 }
 

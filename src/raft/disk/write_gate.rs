@@ -7,18 +7,18 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
 use super::unapplied_writes::UnappliedWrites;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
-use crate::protocol::report::Room;
+use crate::protocol::report::SpaceLevel;
 use crate::protocol::write_result::WriteResult;
 use crate::raft::RequestError;
+use crate::raft::shared_state::SharedState;
 use crate::raft_log::Log;
 use crate::store::StateMachine;
 use crate::store::disk_reserve::{
-    Claim, NoSpace, POLL_INTERVAL, Space, SpaceRequest, SpaceShortage,
+    Claim, NoSpace, POLL_INTERVAL, SpaceAccount, SpaceRequest, SpaceShortage,
 };
 
 /// How long a write waits for space that the node is about to have. A client's write may take
@@ -35,8 +35,8 @@ pub(crate) struct WriteGate {
     id: u64,
     log: Log,
     state_machine: Arc<StateMachine>,
-    condition: Arc<ApplyCondition>,
-    space: Arc<Space>,
+    shared: Arc<SharedState>,
+    space: Arc<SpaceAccount>,
     unapplied: Mutex<UnappliedWrites>,
 }
 
@@ -45,14 +45,14 @@ impl WriteGate {
         id: u64,
         log: &Log,
         state_machine: &Arc<StateMachine>,
-        condition: &Arc<ApplyCondition>,
-        space: &Arc<Space>,
+        shared: &Arc<SharedState>,
+        space: &Arc<SpaceAccount>,
     ) -> Arc<Self> {
         Arc::new(Self {
             id,
             log: log.clone(),
             state_machine: Arc::clone(state_machine),
-            condition: Arc::clone(condition),
+            shared: Arc::clone(shared),
             space: Arc::clone(space),
             unapplied: Mutex::default(),
         })
@@ -82,17 +82,19 @@ impl WriteGate {
     /// Updates the health of the disk, and returns it. The threads that wait for space cannot report it themselves: one of
     /// them is in a signal handler. So each call collects their reasons first.
     pub(crate) fn refresh_health(&self) -> DiskHealth {
-        self.condition.health.update(|health| {
+        self.shared.health.update(|health| {
             health.low = self
                 .space
                 .check()
                 .err()
                 .map(|shortage| self.describe(shortage));
-            let waits = self.log.stalled().or_else(|| self.condition.full());
+            let waits = self.log.stalled().or_else(|| self.shared.full());
             health.exhausted = waits.or_else(sigbus::waiting_for_space);
-health.refused_snapshot.take_if(|it| it.at.elapsed() > REFUSED_SNAPSHOT_TIME);
+            health
+                .refused_snapshot
+                .take_if(|it| it.at.elapsed() > REFUSED_SNAPSHOT_TIME);
         });
-        self.condition.health.now()
+        self.shared.health.now()
     }
 
     /// Resolves with the reason once an operation waits for space.
@@ -107,20 +109,20 @@ health.refused_snapshot.take_if(|it| it.at.elapsed() > REFUSED_SNAPSHOT_TIME);
 
     /// Resolves with the reason when applying has been blocked for so long that requests give up.
     pub(crate) async fn long_blocked(&self) -> RequestError {
-        let long_stalled = self.condition.health.until(|it| it.long_stall().cloned());
+        let long_stalled = self.shared.health.until(|it| it.long_stall().cloned());
         tokio::select! {
-            lock = self.condition.long_locked() => RequestError::Locked(self.with_node_id(lock)),
+            lock = self.shared.long_locked() => RequestError::Locked(self.with_node_id(lock)),
             stall = long_stalled => RequestError::Stalled(self.with_node_id(stall)),
         }
     }
 
     /// Why no write at all may enter the log now, if so.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
-        if let Some(refusal) = self.condition.corruption.refusal_of_write(self.id) {
+        if let Some(refusal) = self.shared.corruption.refusal_of_write(self.id) {
             return Some(refusal);
         }
         let health = self.refresh_health();
-        if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {
+        if let Some(lock) = health.lock.as_ref().filter(|it| self.shared.is_long(it)) {
             return Some(WriteResult::Locked(self.with_node_id(lock)));
         }
         if let Some(reason) = &health.exhausted {
@@ -204,16 +206,16 @@ health.refused_snapshot.take_if(|it| it.at.elapsed() > REFUSED_SNAPSHOT_TIME);
         has_room
     }
 
-    pub(crate) fn room(&self, health: &DiskHealth) -> Room {
-        let is_stopping = self.condition.run.is_about_to_stop();
+    pub(crate) fn room(&self, health: &DiskHealth) -> SpaceLevel {
+        let is_stopping = self.shared.run.is_about_to_stop();
         if is_stopping || health.exhausted.is_some() || !self.space.takes_deletes() {
-            Room::Nothing
+            SpaceLevel::Nothing
         } else if health.low.is_some() {
-            Room::Deletes
+            SpaceLevel::Deletes
         } else if self.space.is_ample() {
-            Room::Ample
+            SpaceLevel::Ample
         } else {
-            Room::Writes
+            SpaceLevel::Writes
         }
     }
 }

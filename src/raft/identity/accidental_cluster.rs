@@ -28,7 +28,7 @@ pub(crate) async fn wait_for_former_peers(context: &Context) {
         context.peers.local(),
         CONNECT_TIME.max(2 * context.election_timeout),
     );
-    tracing::info!(target: "aspen::raft::cluster_formation", "This node is alone and has no keys: waiting {time:?} for former members");
+    tracing::info!(target: "aspen::raft::start", "This node is alone and has no keys: waiting {time:?} for former members");
     let deadline = Instant::now() + time;
     while local.cluster.fenced().is_none() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;

@@ -22,7 +22,7 @@ pub(crate) async fn run(local: &LocalNode, machine: &StateMachine) {
             level = applied;
             local.cluster.set_feature_level(level);
             tracing::info!(
-                target: "aspen::raft::raise_feature_level",
+                target: "aspen::raft::identity",
                 MESSAGE_ID = events::FEATURE_LEVEL_RAISED,
                 ASPEN_FEATURE_LEVEL = level,
                 "The cluster uses feature level {level}; releases that do not read it cannot open \

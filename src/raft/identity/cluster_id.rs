@@ -20,7 +20,7 @@ use crate::model::entry::Request;
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::liveness::leadership_transfer::is_established_leader;
 use crate::raft::network::LocalNode;
-use crate::raft::router::LeaderClient;
+use crate::raft::router::Router;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
 use crate::store::StateMachine;
@@ -40,7 +40,7 @@ pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
 
 /// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
 /// While the cluster has only one member, this function only waits for a second one.
-pub(crate) async fn agree(leader: &LeaderClient, machine: &StateMachine) {
+pub(crate) async fn agree(leader: &Router, machine: &StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut changes = raft.server_metrics();
     loop {
@@ -60,7 +60,7 @@ pub(crate) async fn agree(leader: &LeaderClient, machine: &StateMachine) {
             {
                 // If the id cannot be recorded now, the next start records it.
                 tracing::debug!(
-                    target: "aspen::raft::cluster_id",
+                    target: "aspen::raft::identity",
                     "The cluster's id {cluster} is not recorded: {reason}"
                 );
             }

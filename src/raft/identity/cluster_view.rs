@@ -11,11 +11,11 @@ use super::recorder::Recorder;
 use super::records::{self, NodeIdentity};
 use crate::telemetry::events;
 
-const TARGET: &str = "aspen::raft::network::own_identity";
+const TARGET: &str = "aspen::raft::identity";
 
 /// A random id for a new cluster.
 #[must_use]
-pub fn new_cluster_id() -> String {
+pub(crate) fn new_cluster_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 

@@ -11,7 +11,7 @@ pub(crate) const RECOVERY: &str = "recovery";
 
 /// The record of how a cluster was founded on the data of another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryRecord {
+pub(crate) struct RecoveryRecord {
     /// `restore`, `new-cluster` or `repair --salvage`.
     pub command: String,
     /// The name and version of the program that founded the cluster.
@@ -27,7 +27,7 @@ pub struct RecoveryRecord {
     /// The id of the new cluster.
     pub cluster_id: String,
     /// Which data may be missing, as text for people.
-    pub missing: String,
+    pub(crate) missing: String,
 }
 
 impl RecoveryRecord {

@@ -22,7 +22,7 @@ use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::vote_lease::VoteLease;
-use super::{give_way, replication_stall, survey};
+use super::{give_way, observe, replication_stall};
 use crate::raft::context::Context;
 use crate::raft::disk::health::{DiskHealth, SlowReads, Stall};
 use crate::raft::disk::waits::{Wait, Waits};
@@ -71,7 +71,7 @@ pub(crate) fn watch(context: &Context, vote_lease: VoteLease) -> StallMonitor {
 }
 
 async fn observe(context: Context) {
-    let condition = &context.condition;
+    let shared = &context.shared;
     let stall_timeout = stall_timeout(context.election_timeout);
     let (mut waits, mut reads) = (Waits::default(), Wait::default());
     let (mut last_poll, mut last_hang) = (Instant::now(), None);
@@ -82,8 +82,8 @@ async fn observe(context: Context) {
         let passed = (now - last_poll).min(2 * POLL_INTERVAL);
         last_poll = now;
         advance(&mut waits, &context, passed);
-        *condition.waits.lock() = waits;
-        reads.advance(condition.reading.work(), passed);
+        *shared.waits.lock() = waits;
+        reads.advance(shared.reading.work(), passed);
         let waited = waits.for_disk();
         let hangs = waited >= stall_timeout;
         if hangs {
@@ -99,8 +99,12 @@ async fn observe(context: Context) {
             waited,
             hangs_long: hangs && waited >= LONG_HANG,
         };
-        let stall = next_stall(&context.gate.refresh_health(), hangs.then_some(current), is_over);
-        condition.health.update(|health| {
+        let stall = next_stall(
+            &context.gate.refresh_health(),
+            hangs.then_some(current),
+            is_over,
+        );
+        shared.health.update(|health| {
             // A stall or a full disk explains slow reads, and has its own message.
             if stall.is_none() && health.exhausted.is_none() {
                 health.slow = (reads.current >= SLOW_READ).then_some(SlowReads(reads.current));
@@ -118,16 +122,14 @@ fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
     work.asked += syncs;
     work.done += syncs;
     waits.sync.advance(work, passed);
-    waits
-        .apply
-        .advance(context.condition.applying.work(), passed);
+    waits.apply.advance(context.shared.applying.work(), passed);
     let metrics = context.raft.metrics().borrow_watched().clone();
     let done = metrics.local_committed.next_index();
     let mut commit = Work { asked: done, done };
     let mut room = commit;
     if metrics.state == ServerState::Leader {
         commit.asked = metrics.last_log_index.map_or(0, |last| last + 1);
-        room.asked += u64::from(survey::progress(context).lacks_room());
+        room.asked += u64::from(observe::progress(context).lacks_room());
     }
     waits.advance_commits(commit, passed);
     waits.room.advance(room, passed);

@@ -1,5 +1,5 @@
 //! Lets a better node lead: a leader hands over to it, and any other node leaves the election to it.
-//! [`Progress::better_leader`](super::progress::Progress::better_leader) decides.
+//! [`ClusterProgress::better_leader`](super::progress::ClusterProgress::better_leader) decides.
 //!
 //! A leader in trouble asks the voters which quorum they would have. That finds any working quorum: a
 //! leader that reaches none of its members keeps none of them from voting, either. A transfer ends the
@@ -16,7 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 
 use super::leadership_transfer::{is_leader, known_leader};
-use super::survey;
+use super::observe;
 use super::vote_lease::VoteLease;
 use crate::raft::context::Context;
 use crate::raft::timing::{LONG_HANG, stall_timeout};
@@ -36,7 +36,7 @@ pub(crate) async fn collect_reports(context: Context) {
         sleep(REPORT_INTERVAL).await;
         if is_leader(&context.raft) {
             let members = context.peers.local().cluster.member_ids();
-            survey::fresh_progress(&context, members.into_iter().collect(), false).await;
+            observe::fresh_progress(&context, members.into_iter().collect(), false).await;
         } else {
             context.reports.lock().clear();
         }
@@ -48,7 +48,7 @@ pub(crate) async fn collect_reports(context: Context) {
 pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
     let raft = &context.raft;
     let election_timeout = context.election_timeout;
-    let forming_cluster = &context.condition.run.forming_cluster;
+    let forming_cluster = &context.shared.run.forming_cluster;
     let earliest_election = vote_lease.earliest_election(election_timeout);
     let hold_time = HOLD_BACK_TIMEOUTS * election_timeout + LONG_HANG;
     let (mut last_leader, mut next_survey) = (Instant::now(), Instant::now());
@@ -66,7 +66,7 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
             gave_way_in.take_if(|earlier| *earlier < term);
         }
         let leads = metrics.state == ServerState::Leader && gave_way_in != Some(term);
-        let progress = survey::progress(&context);
+        let progress = observe::progress(&context);
         let is_suspect = if leads {
             progress.is_in_trouble()
         } else {
@@ -75,7 +75,7 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
         if !is_suspect || (has_leader && !leads) {
             holds_back = is_suspect;
         } else if now >= next_survey {
-            let progress = survey::fresh_progress(&context, survey::voters(&context), true).await;
+            let progress = observe::fresh_progress(&context, observe::voters(&context), true).await;
             next_survey = Instant::now() + stall_timeout(election_timeout) / 2;
             let better = progress.better_leader();
             holds_back = better.is_some();
@@ -87,14 +87,14 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
         }
         let must_wait = earliest_election.is_some_and(|end| now < end)
             || forming_cluster.load(Ordering::Relaxed)
-            || context.condition.health.now().hangs;
+            || context.shared.health.now().hangs;
         raft.runtime_config().elect(!holds_back && !must_wait);
     }
 }
 
 async fn hand_over(context: &Context, successor: u64) {
     tracing::info!(
-        target: "aspen::raft::leadership_transfer",
+        target: "aspen::raft::liveness",
         "Handing leadership over to node {successor}, which has a quorum that commits sooner"
     );
     // This fails only if the node stops.

@@ -14,8 +14,8 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::survey::{self};
-use crate::protocol::peer::{Answer, Call, Refusal};
+use super::observe::{self};
+use crate::protocol::peer::{Call, CommandRefusal, PeerResponse};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
 use crate::raft::network::LocalNode;
@@ -43,19 +43,19 @@ pub(crate) fn is_leader(raft: &Raft) -> bool {
 }
 
 /// The current metrics, if this node is the leader.
-pub(crate) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, Refusal> {
+pub(crate) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, CommandRefusal> {
     let metrics = raft.metrics().borrow_watched().clone();
     match metrics.state {
         ServerState::Leader => Ok(metrics),
-        _ => Err(Refusal::NotLeader),
+        _ => Err(CommandRefusal::NotLeader),
     }
 }
 
 /// Refuses a command about a node that is no member.
-pub(crate) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<(), Refusal> {
+pub(crate) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<(), CommandRefusal> {
     match metrics.membership_config.get_node(&id) {
         Some(_) => Ok(()),
-        None => Err(Refusal::NoMember(format!("there is no member {id}"))),
+        None => Err(CommandRefusal::NoMember(format!("there is no member {id}"))),
     }
 }
 
@@ -109,14 +109,12 @@ fn transfer_time(election_timeout: Duration) -> Duration {
     (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
 }
 
-
-
 /// Waits until a voter can be the successor, and refuses after about one election timeout. The wait
 /// is needed because a newly elected leader has not heard from any voter yet.
 async fn wait_for_successor(
     context: &Context,
     to: Option<u64>,
-) -> Result<(u64, RaftMetrics<Types>), Refusal> {
+) -> Result<(u64, RaftMetrics<Types>), CommandRefusal> {
     let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (began, mut excluded) = (Instant::now(), BTreeSet::new());
     // A voter that stores writes, but does not offer to lead.
@@ -127,16 +125,16 @@ async fn wait_for_successor(
             return Ok((metrics.id, metrics));
         }
         if let Some(id) = to {
-require_member(&metrics, id)?;
-}
-        match survey::progress(context).successor(to, &excluded) {
+            require_member(&metrics, id)?;
+        }
+        match observe::progress(context).successor(to, &excluded) {
             // Ask the successor first: it may have died since its last response. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) => {
                 let asked = context
                     .peers
                     .call(successor, "", &Call::Disk, election_timeout / 2);
-                if let Ok(Answer::Disk {
+                if let Ok(PeerResponse::Disk {
                     writes: true,
                     leads,
                 }) = asked.await
@@ -148,12 +146,12 @@ require_member(&metrics, id)?;
                 }
                 excluded.insert(successor);
             }
-            Err(Refusal::NotYet(reason)) => {
+            Err(CommandRefusal::NotYet(reason)) => {
                 if let Some(successor) = last_resort {
                     return Ok((successor, metrics));
                 }
                 if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) {
-                    return Err(Refusal::Refused(reason));
+                    return Err(CommandRefusal::Refused(reason));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -173,7 +171,10 @@ pub(crate) fn is_quorum(metrics: &RaftMetrics<Types>, nodes: &BTreeSet<u64>) -> 
 ///
 /// If the successor is unreachable or has not caught up, waits for it for about one election
 /// timeout.
-pub(crate) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
+pub(crate) async fn transfer(
+    context: &Context,
+    to: Option<u64>,
+) -> Result<Leadership, CommandRefusal> {
     let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (successor, metrics) = wait_for_successor(context, to).await?;
     let (me, term) = (metrics.id, metrics.current_term);
@@ -181,25 +182,25 @@ pub(crate) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
         return Ok(Leadership { leader: me, term });
     }
     tracing::info!(
-        target: "aspen::raft::leadership_transfer",
+        target: "aspen::raft::liveness",
         "Handing leadership over to node {successor}"
     );
     let triggered = raft.trigger().transfer_leader(successor).await;
-    triggered.map_err(|_| Refusal::NotLeader)?;
+    triggered.map_err(|_| CommandRefusal::NotLeader)?;
     let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
     let Ok(Some(Leadership { leader, term })) = elected.await else {
-        return Err(Refusal::NotYet(format!(
+        return Err(CommandRefusal::NotYet(format!(
             "node {successor} was asked to lead, but is not the leader yet; check again which \
              node leads"
         )));
     };
     tracing::info!(
-        target: "aspen::raft::leadership_transfer",
+        target: "aspen::raft::liveness",
         "Node {leader} leads now, in term {term}"
     );
     if leader == me || to.is_some_and(|to| leader != to) {
         let reason = format!("node {leader} was elected instead of node {successor}; ask again");
-        return Err(Refusal::NotYet(reason));
+        return Err(CommandRefusal::NotYet(reason));
     }
     Ok(Leadership { leader, term })
 }

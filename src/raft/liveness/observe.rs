@@ -1,4 +1,4 @@
-//! Collects the facts of [`Progress`]: from this node, from openraft, and from the members' reports.
+//! Collects the facts of [`ClusterProgress`]: from this node, from openraft, and from the members' reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
 
-use super::progress::{Peer, Progress};
-use crate::protocol::peer::{Answer, encode};
-use crate::protocol::report::{Report, Room};
+use super::progress::{ClusterProgress, Peer};
+use crate::protocol::peer::{PeerResponse, encode};
+use crate::protocol::report::{Report, SpaceLevel};
 use crate::raft::context::Context;
 use crate::raft::network::grpc;
 use crate::raft::timing::stall_timeout;
 use crate::raft::types::{RaftLogId, Types};
 
 /// What this node knows now, with the reports that it got last.
-pub(crate) fn progress(context: &Context) -> Progress {
+pub(crate) fn progress(context: &Context) -> ClusterProgress {
     let metrics = context.raft.metrics().borrow_watched().clone();
-    let waits = *context.condition.waits.lock();
+    let waits = *context.shared.waits.lock();
     let reports = context.reports.lock();
     let members = metrics.membership_config.nodes().map(|(id, _)| *id);
     let others = members.filter(|id| *id != context.id).map(|id| {
@@ -29,7 +29,7 @@ pub(crate) fn progress(context: &Context) -> Progress {
             peer(&metrics, id, report.unwrap_or(Some(Report::default()))),
         )
     });
-    Progress {
+    ClusterProgress {
         id: context.id,
         voters: metrics.membership_config.get_joint_config().clone(),
         election_timeout: context.election_timeout,
@@ -69,10 +69,10 @@ fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {
 /// The part of this node's report that is not about the cluster.
 fn own_state(context: &Context) -> Report {
     let health = context.gate.refresh_health();
-    let waits = *context.condition.waits.lock();
+    let waits = *context.shared.waits.lock();
     // A lock on the database counts only by the wait that it causes, so a brief one moves no leadership.
     let may_lead =
-        context.condition.corruption.now().is_none() && context.peers.replication_stall().is_none();
+        context.shared.corruption.now().is_none() && context.peers.replication_stall().is_none();
     let mut report = Report {
         apply_time: may_lead.then(|| waits.apply.longest()),
         is_stalled: health.unresponsive().is_some(),
@@ -122,7 +122,7 @@ pub(crate) async fn fresh_progress(
     context: &Context,
     mut ids: BTreeSet<u64>,
     with_reach: bool,
-) -> Progress {
+) -> ClusterProgress {
     ids.remove(&context.id);
     let asked = ids.into_iter().map(|id| async move {
         let report = ask(context, id, with_reach).await;
@@ -160,12 +160,12 @@ pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<
 }
 
 /// The response to a leader that looks for a successor at an operator's request.
-pub(crate) fn disk_state(context: &Context) -> Answer {
+pub(crate) fn disk_state(context: &Context) -> PeerResponse {
     let report = own_state(context);
     let delay = stall_timeout(context.election_timeout) / 2;
-    let is_prompt = context.condition.waits.lock().for_disk() < delay && !report.is_stalled;
-    Answer::Disk {
-        writes: report.log.room >= Room::Writes && report.log.waited < delay,
-        leads: report.log.room == Room::Ample && report.apply_time.is_some() && is_prompt,
+    let is_prompt = context.shared.waits.lock().for_disk() < delay && !report.is_stalled;
+    PeerResponse::Disk {
+        writes: report.log.room >= SpaceLevel::Writes && report.log.waited < delay,
+        leads: report.log.room == SpaceLevel::Ample && report.apply_time.is_some() && is_prompt,
     }
 }

@@ -1,16 +1,16 @@
 //! One record of what a node knows of its cluster's progress, and the decisions that follow from it: who
 //! leads, whether the cluster is ready, whether a member may restart, and whether TTLs run. They are pure
-//! functions; `survey` collects the facts.
+//! functions; `observe` collects the facts.
 //!
 //! A heartbeat needs no disk, so it shows only that a member is reachable. What a member can store is
 //! known from its [`Report`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::protocol::report::{LogProgress, Report, Room};
-use crate::protocol::peer::Refusal;
+use crate::protocol::peer::CommandRefusal;
+use crate::protocol::report::{LogProgress, Report, SpaceLevel};
 use crate::raft::disk::waits::Waits;
 use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
 
@@ -40,7 +40,7 @@ pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration
 
 /// What a node knows of its cluster at one moment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct ClusterProgress {
     pub(super) id: u64,
     /// There are two sets while the voters change.
     pub(super) voters: Vec<BTreeSet<u64>>,
@@ -64,7 +64,7 @@ pub(super) struct Peer {
     pub(super) report: Option<Report>,
 }
 
-impl Progress {
+impl ClusterProgress {
     /// The logs of this node, and of the members that it reaches.
     fn logs(&self) -> BTreeMap<u64, LogProgress> {
         let mut logs = BTreeMap::from([(self.id, self.own.log)]);
@@ -90,7 +90,7 @@ impl Progress {
         &self,
         leader: u64,
         logs: &BTreeMap<u64, LogProgress>,
-        room: Room,
+        room: SpaceLevel,
         time: fn(&LogProgress) -> Duration,
     ) -> Option<Duration> {
         let time_of = |id: &u64| logs.get(id).filter(|log| log.room >= room).map(time);
@@ -106,14 +106,16 @@ impl Progress {
     /// How long a commit takes if this node leads. `None` if it could take no writes.
     fn own_commit_time(&self) -> Option<Duration> {
         self.own.apply_time?;
-        self.quorum_time(self.id, &self.logs(), Room::Writes, |log| log.sync_time)
+        self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| {
+            log.sync_time
+        })
     }
 
     /// The same if member `id` leads.
     fn commit_time_of(&self, id: u64) -> Option<Duration> {
         let report = self.others.get(&id)?.report.as_ref()?;
         // Without this margin, disks that hover around their reserve would pass leadership around.
-        if self.own.log.room < Room::Writes && report.log.room < Room::Ample {
+        if self.own.log.room < SpaceLevel::Writes && report.log.room < SpaceLevel::Ample {
             return None;
         }
         let mut logs = report.reaches.clone()?;
@@ -122,7 +124,7 @@ impl Progress {
             // This node has entries that the member never gets, so it would not vote for that member.
             logs.remove(&self.id);
         }
-        let time = self.quorum_time(id, &logs, Room::Writes, |log| log.sync_time)?;
+        let time = self.quorum_time(id, &logs, SpaceLevel::Writes, |log| log.sync_time)?;
         Some(time.max(report.apply_time?))
     }
 
@@ -133,7 +135,7 @@ impl Progress {
 
     /// Whether the quorum that this leader reaches has too little room for writes.
     pub(crate) fn lacks_room(&self) -> bool {
-        let time = self.quorum_time(self.id, &self.logs(), Room::Writes, |log| log.waited);
+        let time = self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| log.waited);
         time.is_none()
     }
 
@@ -145,7 +147,7 @@ impl Progress {
     /// Whether this node would be a bad leader, whatever the others are like.
     pub(crate) fn is_unfit(&self) -> bool {
         let log = self.own.log;
-        self.own.apply_time.is_none() || log.room < Room::Writes || log.sync_time >= TOO_SLOW
+        self.own.apply_time.is_none() || log.room < SpaceLevel::Writes || log.sync_time >= TOO_SLOW
     }
 
     /// The voter that should lead instead of this node. It is so much better that it would not give way
@@ -168,32 +170,47 @@ impl Progress {
 
     /// The successor for a leadership transfer: the member `to`, or else the voter with the most entries,
     /// if possible one whose recent syncs were fast. The nodes in `excluded` were asked, and did not answer
-    /// or cannot write. Fails with [`Refusal::NotYet`] if no successor is available now.
-    pub(super) fn successor(&self, to: Option<u64>, excluded: &BTreeSet<u64>) -> Result<u64, Refusal> {
+    /// or cannot write. Fails with [`CommandRefusal::NotYet`] if no successor is available now.
+    pub(super) fn successor(
+        &self,
+        to: Option<u64>,
+        excluded: &BTreeSet<u64>,
+    ) -> Result<u64, CommandRefusal> {
         let unavailable_reason = |id| {
             if excluded.contains(&id) {
-                return Some(format!("node {id} does not answer, or its disk is slow or takes no writes"));
+                return Some(format!(
+                    "node {id} does not answer, or its disk is slow or takes no writes"
+                ));
             }
             self.unavailable_reason(id)
         };
         let mut voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
         if let Some(id) = to {
             if !voters.contains(&id) {
-                let reason = format!("node {id} is a learner, and only a voter can lead; make it a voter first");
-                return Err(Refusal::Refused(reason));
+                let reason = format!(
+                    "node {id} is a learner, and only a voter can lead; make it a voter first"
+                );
+                return Err(CommandRefusal::Refused(reason));
             }
-            return unavailable_reason(id).map_or(Ok(id), |reason| Err(Refusal::NotYet(reason)));
+            return unavailable_reason(id)
+                .map_or(Ok(id), |reason| Err(CommandRefusal::NotYet(reason)));
         }
         voters.remove(&self.id);
         if voters.is_empty() {
-            return Err(Refusal::Refused("there is no other voter".into()));
+            return Err(CommandRefusal::Refused("there is no other voter".into()));
         }
-        let available = voters.iter().copied().filter(|id| unavailable_reason(*id).is_none());
+        let available = voters
+            .iter()
+            .copied()
+            .filter(|id| unavailable_reason(*id).is_none());
         let lag = |id| self.others.get(&id).map(|peer| peer.lag);
         let best = available.max_by_key(|id| (!self.is_slow(*id), Reverse(lag(*id))));
         best.ok_or_else(|| {
             let reasons: Vec<_> = voters.into_iter().filter_map(unavailable_reason).collect();
-            Refusal::NotYet(format!("no other voter can lead now: {}", reasons.join("; ")))
+            CommandRefusal::NotYet(format!(
+                "no other voter can lead now: {}",
+                reasons.join("; ")
+            ))
         })
     }
 
@@ -228,7 +245,7 @@ impl Progress {
         let previous = [log, apply, commit].map(|wait| wait.previous).into_iter();
         let usual = previous.filter(|time| *time <= SLOWEST_SYNC).max();
         let limit = usual.unwrap_or_default() + OVERDUE;
-        let quorum = self.quorum_time(self.id, &self.logs(), Room::Deletes, |log| log.waited);
+        let quorum = self.quorum_time(self.id, &self.logs(), SpaceLevel::Deletes, |log| log.waited);
         quorum.is_none_or(|waited| waited.max(self.waited()) > limit)
     }
 
@@ -247,7 +264,7 @@ impl Progress {
         };
         let log = peer.report.as_ref().map(|report| report.log);
         let waited = log.unwrap_or_default().waited;
-        let is_stuck = log.is_none_or(|log| log.room < Room::Writes);
+        let is_stuck = log.is_none_or(|log| log.room < SpaceLevel::Writes);
         if !self.is_reachable(id) {
             let seconds = silence.as_secs_f64();
             Some(format!("node {id} was last heard of {seconds:.1} s ago"))
@@ -269,15 +286,16 @@ impl Progress {
             None => Some(format!("node {id} does not answer")),
             Some(report) if report.is_stalled => Some(format!("the disk of node {id} is stalled")),
             // If the leader is full too, a restart stops no writes, and may be the way to a larger disk.
-            Some(report) if report.log.room < Room::Writes && self.own.log.room >= Room::Writes => {
+            Some(report)
+                if report.log.room < SpaceLevel::Writes
+                    && self.own.log.room >= SpaceLevel::Writes =>
+            {
                 Some(format!("node {id} is stopping, or its disk is full"))
             }
             Some(_) => None,
         })
     }
 }
-
-
 
 #[cfg(test)]
 mod tests;

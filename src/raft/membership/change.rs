@@ -19,14 +19,14 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::limits::{MAX_MEMBERS, MAX_VOTERS};
-use crate::raft::liveness::progress::is_reachable;
-use crate::protocol::peer::{MemberState, Refusal};
+use crate::protocol::peer::{CommandRefusal, MemberState};
 use crate::raft::Member;
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::{
     self, is_established_leader, leader_metrics, require_member,
 };
-use crate::raft::liveness::survey::{self, matched};
+use crate::raft::liveness::observe::{self, matched};
+use crate::raft::liveness::progress::is_reachable;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::REQUEST_TIME;
 use crate::raft::types::Types;
@@ -67,11 +67,11 @@ pub(crate) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
 
 /// This leader's id, and the members as it knows them. Fails with `NotLeader` if this node does not
 /// lead, or has lost its majority.
-pub(crate) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), Refusal> {
+pub(crate) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), CommandRefusal> {
     let metrics = leader_metrics(&context.raft)?;
     let local = context.peers.local();
     match leadership_transfer::time_without_majority(&metrics, local, context.election_timeout) {
-        Some(_) => Err(Refusal::NotLeader),
+        Some(_) => Err(CommandRefusal::NotLeader),
         None => Ok((metrics.id, member_states(&metrics))),
     }
 }
@@ -87,7 +87,7 @@ pub(crate) fn member_states(metrics: &ConsensusMetrics) -> Vec<MemberState> {
             let matched = matched(metrics, *id)?;
             Some(metrics.last_log_index?.saturating_sub(matched.index()))
         };
-        let silence = survey::silence(metrics, *id);
+        let silence = observe::silence(metrics, *id);
         MemberState {
             id: *id,
             address: node.addr.clone(),
@@ -114,8 +114,7 @@ pub(crate) fn with_reachable(
             voter: member.voter,
             lag: member.lag,
             last_heard_ms: member.last_heard_ms,
-            reachable: from_leader
-                .then(|| is_reachable(silence, election_timeout)),
+            reachable: from_leader.then(|| is_reachable(silence, election_timeout)),
             ..Member::default()
         }
     });
@@ -124,7 +123,7 @@ pub(crate) fn with_reachable(
 
 /// Why these voters could not form a quorum now; `None` if they could.
 fn quorum_blocker(context: &Context, voters: &BTreeSet<u64>) -> Option<String> {
-    let progress = survey::progress(context);
+    let progress = observe::progress(context);
     let reasons = Vec::from_iter(
         voters
             .iter()
@@ -142,14 +141,14 @@ fn quorum_blocker(context: &Context, voters: &BTreeSet<u64>) -> Option<String> {
 }
 
 /// Waits until these voters could form a quorum, and refuses the change if that takes too long.
-async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
+async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<(), CommandRefusal> {
     let began = Instant::now();
     loop {
         leader_metrics(&context.raft)?;
         match quorum_blocker(context, voters) {
             None => return Ok(()),
             Some(reason) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * context.election_timeout => {
-                return Err(Refusal::Refused(reason));
+                return Err(CommandRefusal::Refused(reason));
             }
             Some(_) => sleep(POLL_INTERVAL).await,
         }
@@ -157,7 +156,10 @@ async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<()
 }
 
 /// Why node `id` must not restart now; `None` if it may.
-pub(crate) async fn restart_blocker(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
+pub(crate) async fn restart_blocker(
+    context: &Context,
+    id: u64,
+) -> Result<Option<String>, CommandRefusal> {
     let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
     if is_changing(&metrics) {
@@ -173,9 +175,9 @@ pub(crate) async fn restart_blocker(context: &Context, id: u64) -> Result<Option
         )));
     }
     // A silent member would only delay the response.
-    let mut progress = survey::progress(context);
+    let mut progress = observe::progress(context);
     if others.iter().all(|id| progress.is_reachable(*id)) {
-        progress = survey::fresh_progress(context, others.clone(), false).await;
+        progress = observe::fresh_progress(context, others.clone(), false).await;
     }
     let reasons = Vec::from_iter(
         others
@@ -193,7 +195,7 @@ pub(crate) async fn set_member(
     peer: &str,
     voter: bool,
     is_there: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), CommandRefusal> {
     let raft = &context.raft;
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
@@ -202,14 +204,14 @@ pub(crate) async fn set_member(
     match metrics.membership_config.get_node(&id) {
         None => {
             tracing::info!(
-                target: "aspen::raft::members",
+                target: "aspen::raft::membership",
                 "Adding node {id} at {peer} as a learner"
             );
             change(raft, ChangeMembers::AddNodes(node)).await?;
         }
         Some(known) if known.addr != peer => {
             tracing::info!(
-                target: "aspen::raft::members",
+                target: "aspen::raft::membership",
                 "Node {id} moves from {} to {peer}", known.addr
             );
             change(raft, ChangeMembers::SetNodes(node)).await?;
@@ -223,7 +225,7 @@ pub(crate) async fn set_member(
     let mut new_voters = voters(&leader_metrics(raft)?);
     new_voters.insert(id);
     wait_for_quorum(context, &new_voters).await?;
-    tracing::info!(target: "aspen::raft::members", "Making node {id} a voter");
+    tracing::info!(target: "aspen::raft::membership", "Making node {id} a voter");
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
 
@@ -235,8 +237,8 @@ pub(crate) fn check_member(
     peer: &str,
     voter: bool,
     is_there: bool,
-) -> Result<(), Refusal> {
-    let refused = |reason: String| Err(Refusal::Refused(reason));
+) -> Result<(), CommandRefusal> {
+    let refused = |reason: String| Err(CommandRefusal::Refused(reason));
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
     let mut others = membership.nodes().filter(|(other, _)| **other != id);
@@ -266,19 +268,19 @@ pub(crate) fn check_member(
 }
 
 /// Waits until the learner is reachable and has caught up, but at most for `CATCH_UP_TIME`.
-async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
+async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), CommandRefusal> {
     let raft = &context.raft;
     let began = Instant::now();
     loop {
         require_member(&leader_metrics(raft)?, id)?;
-        let Some(mut reason) = survey::progress(context).unavailable_reason(id) else {
+        let Some(mut reason) = observe::progress(context).unavailable_reason(id) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
             if context.state_machine.is_migrating() {
                 reason += ", and gets no snapshot until the leader's live migration is done (aspenctl wait-migration)";
             }
-            return Err(Refusal::NotYet(format!(
+            return Err(CommandRefusal::NotYet(format!(
                 "node {id} is a learner and becomes a voter when it has caught up; {reason}. Repeat \
                  the request to continue"
             )));
@@ -289,25 +291,27 @@ async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
 
 /// Removes node `id`. If `id` is this leader, it only hands leadership over and returns
 /// `NotLeader`. The caller then repeats the command on the new leader.
-pub(crate) async fn remove_member(context: &Context, id: u64) -> Result<(), Refusal> {
+pub(crate) async fn remove_member(context: &Context, id: u64) -> Result<(), CommandRefusal> {
     let raft = &context.raft;
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     require_member(&metrics, id)?;
     let mut new_voters = voters(&metrics);
     if !new_voters.remove(&id) {
-        tracing::info!(target: "aspen::raft::members", "Removing node {id}, a learner");
+        tracing::info!(target: "aspen::raft::membership", "Removing node {id}, a learner");
         return change(raft, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await;
     }
     if new_voters.is_empty() {
-        return Err(Refusal::Refused(format!("node {id} is the last voter")));
+        return Err(CommandRefusal::Refused(format!(
+            "node {id} is the last voter"
+        )));
     }
     wait_for_quorum(context, &new_voters).await?;
     if id == metrics.id {
         leadership_transfer::transfer(context, None).await?;
-        return Err(Refusal::NotLeader);
+        return Err(CommandRefusal::NotLeader);
     }
-    tracing::info!(target: "aspen::raft::members", "Removing node {id}, a voter");
+    tracing::info!(target: "aspen::raft::membership", "Removing node {id}, a voter");
     change(raft, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
 }
 
@@ -319,7 +323,7 @@ fn is_changing(metrics: &ConsensusMetrics) -> bool {
 
 /// Completes an interrupted change, if there is one. Fails while its entry is not committed: that
 /// entry may still be discarded, so no request may count it as done.
-pub(crate) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
+pub(crate) async fn complete_change(raft: &Raft) -> Result<(), CommandRefusal> {
     if !is_changing(&leader_metrics(raft)?) {
         return Ok(());
     }
@@ -328,7 +332,7 @@ pub(crate) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
 }
 
 /// Changes the membership, and returns once the change is committed and the metrics show it.
-async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<(), Refusal> {
+async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<(), CommandRefusal> {
     let changing = async {
         // openraft refuses a change until a new leader has committed an entry of its own. If this
         // wait fails, consensus has stopped, which the change reports.
@@ -348,20 +352,22 @@ async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<()
                 .wait(Some(REQUEST_TIME))
                 .metrics(shows_change, "a membership")
                 .await;
-            return outcome.map(drop).map_err(|_| Refusal::Unconfirmed);
+            return outcome.map(drop).map_err(|_| CommandRefusal::Unconfirmed);
         }
         Ok(Err(RaftError::APIError(error))) => error,
-        Ok(Err(RaftError::Fatal(_))) | Err(_) => return Err(Refusal::Unconfirmed),
+        Ok(Err(RaftError::Fatal(_))) | Err(_) => return Err(CommandRefusal::Unconfirmed),
     };
     Err(match error {
-        ClientWriteError::ForwardToLeader(_) => Refusal::NotLeader,
+        ClientWriteError::ForwardToLeader(_) => CommandRefusal::NotLeader,
         ClientWriteError::ChangeMembershipError(
             error @ (ChangeMembershipError::InProgress(_)
             | ChangeMembershipError::UncommittedLeaderLog(_)),
-        ) => Refusal::NotYet(error.to_string()),
-        ClientWriteError::ChangeMembershipError(error) => Refusal::Refused(error.to_string()),
+        ) => CommandRefusal::NotYet(error.to_string()),
+        ClientWriteError::ChangeMembershipError(error) => {
+            CommandRefusal::Refused(error.to_string())
+        }
         ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_) => {
-            Refusal::Unconfirmed
+            CommandRefusal::Unconfirmed
         }
     })
 }

@@ -189,7 +189,7 @@ impl SettingsComparison {
         };
         for Difference { member, text } in &round.differences() - &last_round.differences() {
             tracing::warn!(
-                target: "aspen::raft::compare_settings",
+                target: "aspen::raft::membership",
                 MESSAGE_ID = events::MEMBER_SETTINGS_DIFFER,
                 ASPEN_MEMBER = member,
                 "Node {member} {text}"

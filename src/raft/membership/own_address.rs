@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use super::change;
-use crate::protocol::peer::Refusal;
+use crate::protocol::peer::CommandRefusal;
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::leader_metrics;
 
@@ -23,7 +23,7 @@ enum OwnAddress {
 }
 
 /// Stores a better address of this leader if the node at `newcomer` needs one, or refuses.
-pub(crate) async fn prepare_for(context: &Context, newcomer: &str) -> Result<(), Refusal> {
+pub(crate) async fn prepare_for(context: &Context, newcomer: &str) -> Result<(), CommandRefusal> {
     let id = context.id;
     let metrics = leader_metrics(&context.raft)?;
     let Some(own) = metrics.membership_config.get_node(&id) else {
@@ -36,7 +36,7 @@ pub(crate) async fn prepare_for(context: &Context, newcomer: &str) -> Result<(),
         OwnAddress::ReplaceWith(better) => {
             change::set_member(context, id, &better, true, false).await
         }
-        OwnAddress::Unknown => Err(Refusal::Refused(format!(
+        OwnAddress::Unknown => Err(CommandRefusal::Refused(format!(
             "the node at {newcomer} could not reach the leader, node {id}, which has the address \
              {stored} and listens on {}. Make its cluster.peer_listen an address that the new \
              node reaches, if it is none. Then store that address, and repeat the request: \

@@ -10,12 +10,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use crate::os::blocking_pool::blocking;
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::context::Context;
 use crate::raft::identity::{announce_feature_level, cluster_id, records};
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::network::{CONNECT_TIME, Peers};
-use crate::raft::router::LeaderClient;
+use crate::raft::router::Router;
 use crate::raft::types::{addresses, to_stored};
 use crate::telemetry::events;
 
@@ -30,7 +30,7 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id, and
 /// announces its feature level.
-pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
+pub(crate) fn start(leader: &Router) -> AbortHandle {
     let (leader, machine) = (leader.clone(), Arc::clone(&leader.context.state_machine));
     let task = tokio::spawn(async move {
         tokio::join!(
@@ -47,7 +47,7 @@ pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
 
 /// Passes each new membership to the network layer, warns when this node is removed, and completes
 /// a change that a leader left halfway.
-async fn watch_membership(leader: &LeaderClient) {
+async fn watch_membership(leader: &Router) {
     let (raft, peers) = (&leader.context.raft, &leader.context.peers);
     let mut changes = raft.server_metrics();
     let mut was_member = false;
@@ -62,7 +62,7 @@ async fn watch_membership(leader: &LeaderClient) {
         // A founder knows no members while it replaces its own first entry by the first leader's.
         if was_member && !is_member && !members.is_empty() {
             tracing::warn!(
-                target: "aspen::raft::membership_watcher",
+                target: "aspen::raft::membership",
                 MESSAGE_ID = events::NODE_REMOVED,
                 ASPEN_MEMBER = metrics.id,
                 "This node is not a member of the cluster any more; you can stop this node"
@@ -138,7 +138,7 @@ async fn record_committed(context: &Context) {
 
 /// Lets a learner find out that it was removed. A voter learns that when it asks for votes, but a
 /// learner sends no request of its own accord.
-async fn notice_removal(leader: &LeaderClient) {
+async fn notice_removal(leader: &Router) {
     let (context, local) = (&leader.context, leader.context.peers.local());
     loop {
         sleep(REMOVAL_POLL_INTERVAL).await;
@@ -152,7 +152,7 @@ async fn notice_removal(leader: &LeaderClient) {
         let voters = metrics.membership_config.voter_ids();
         for id in voters.filter(|id| *id != local.id()).collect::<Vec<_>>() {
             let response = context.peers.call(id, "", &Call::Disk, CONNECT_TIME);
-            if let Ok(Answer::NoMember(at)) = response.await {
+            if let Ok(PeerResponse::NoMember(at)) = response.await {
                 local.cluster.record_removal(at);
             }
         }

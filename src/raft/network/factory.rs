@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
 use super::{APPEND_TIME, Link, PeerError, Peers, append, rpc_error};
-use crate::protocol::peer::{Answer, Call, Candidacy, Transferred};
+use crate::protocol::peer::{Call, Candidacy, PeerResponse, Transferred};
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::error::report_storage_failure;
 use crate::raft::snapshot::outgoing::SnapshotFiles;
@@ -104,7 +104,7 @@ impl Peer {
         let link = self.link(option).await?;
         let response = link.call(&kind(candidacy), time_limit).await;
         match response.map_err(rpc_error)? {
-            Answer::Voted {
+            PeerResponse::Voted {
                 vote,
                 granted,
                 last_log_id,
@@ -113,7 +113,7 @@ impl Peer {
                 last_log_id.map(from_log_id),
                 granted,
             )),
-            Answer::NoMember(membership_index) => {
+            PeerResponse::NoMember(membership_index) => {
                 self.peers.local().cluster.record_removal(membership_index);
                 Err(RPCError::Network(NetworkError::from_string(
                     "this node is not a member",
@@ -134,7 +134,7 @@ impl Peer {
         let refusals = &self.peers.local().refusals;
         if let Some(reason) = refusals.line_for(&format!("snapshot for {id}"), &error.to_string()) {
             tracing::warn!(
-                target: "aspen::raft::network::snapshot",
+                target: "aspen::raft::snapshot",
                 MESSAGE_ID = events::SNAPSHOT_FAILED,
                 ASPEN_MEMBER = id,
                 "Node {id} stays behind until this node has room for its snapshot: {reason}"
@@ -144,7 +144,7 @@ impl Peer {
         StreamingError::Unreachable(Unreachable::new(&error))
     }
 
-    fn unexpected_response(&self, response: &Answer) -> RPCError<Types> {
+    fn unexpected_response(&self, response: &PeerResponse) -> RPCError<Types> {
         rpc_error(PeerError::InvalidResponse {
             id: self.id,
             what: format!("{response:?}"),
@@ -273,14 +273,14 @@ impl RaftNetworkV2<Types> for Peer {
         let link = self.link(&option).await?;
         let response = link.call(&call, option.hard_ttl()).await;
         Ok(match response.map_err(rpc_error)? {
-            Answer::Transferred(Transferred::Accepted) => Ok(()),
-            Answer::Transferred(Transferred::VoteChanged(vote)) => {
+            PeerResponse::Transferred(Transferred::Accepted) => Ok(()),
+            PeerResponse::Transferred(Transferred::VoteChanged(vote)) => {
                 Err(TransferLeaderError::VoteChanged {
                     expected: *request.from_leader(),
                     actual: from_vote(vote),
                 })
             }
-            Answer::Transferred(Transferred::Behind(last)) => {
+            PeerResponse::Transferred(Transferred::Behind(last)) => {
                 Err(TransferLeaderError::LogNotFlushed {
                     expected: request.last_log_id().copied(),
                     actual: last.map(from_log_id),

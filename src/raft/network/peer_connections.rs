@@ -30,7 +30,7 @@ use super::{CONNECT_TIME, LocalNode};
 use crate::model::entry::Vote;
 use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::{Answer, Call, Process, Purpose, decode, encode};
+use crate::protocol::peer::{Call, PeerResponse, Process, Purpose, decode, encode};
 use crate::protocol::report::Report;
 use crate::telemetry::{Chain, events};
 
@@ -61,7 +61,11 @@ pub(crate) struct Link {
 
 impl Link {
     /// Sends a request, and returns its response.
-    pub(crate) async fn call(&self, call: &Call, limit: Duration) -> Result<Answer, PeerError> {
+    pub(crate) async fn call(
+        &self,
+        call: &Call,
+        limit: Duration,
+    ) -> Result<PeerResponse, PeerError> {
         let message = encode_for(self.id, call)?;
         self.unary(grpc::CALL, message, limit).await
     }
@@ -289,7 +293,7 @@ impl Peers {
         fallback_address: &str,
         call: &Call,
         time_limit: Duration,
-    ) -> Result<Answer, PeerError> {
+    ) -> Result<PeerResponse, PeerError> {
         let link = self.link(id, fallback_address, time_limit).await?;
         link.call(call, time_limit).await
     }

@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::grpc::SETTINGS;
 use super::{CONNECT_TIME, PeerError, Peers};
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 
 /// More than a jumbo frame, and less than a second on the slowest supported link.
 const PADDING_BYTES: usize = 10_000;
@@ -22,7 +22,7 @@ pub(crate) async fn gets_large_packets(peers: &Peers, id: u64) -> Option<bool> {
     // On the shared connection, everything waits behind the first lost packet.
     let link = peers.new_link(id).await?;
     // A fenced peer, or one that has removed this node, has no say.
-    let Ok(Answer::Disk { .. }) = link.call(&Call::Disk, CONNECT_TIME).await else {
+    let Ok(PeerResponse::Disk { .. }) = link.call(&Call::Disk, CONNECT_TIME).await else {
         return None;
     };
     let padding = stream::iter([Bytes::from(vec![0; PADDING_BYTES])]);

@@ -11,14 +11,14 @@ use super::Node;
 use crate::config::values::Backend;
 use crate::config::values::BackupKind;
 use crate::fs::names::DataDir;
-use crate::migration::convert::preflight::{self, LiveDryRun, PlannedWrites};
+use crate::migration::convert::checks::{self, LiveDryRun, PlannedWrites};
 use crate::os::blocking_pool::OPERATORS;
-use crate::protocol::peer::{Answer, Call, Command, CommandOutcome, MemberState};
+use crate::protocol::peer::{Call, Command, CommandOutcome, MemberState, PeerResponse};
 use crate::raft::identity::records;
 use crate::raft::membership::change;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{CommandError, Leadership, MemberReport, Members, RequestError};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::store::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
 use crate::telemetry::storage_failure::Operation;
@@ -39,7 +39,7 @@ const RECORD_TIME: Duration = Duration::from_secs(1);
 impl Node {
     /// Refreshes the disk figures that [`status`](Self::status) reports. Does not wait for a disk
     /// that hangs.
-    pub async fn refresh_disk_usage(&self) {
+    pub(crate) async fn refresh_disk_usage(&self) {
         self.0.service.disk_usage.refresh().await;
     }
 
@@ -60,7 +60,7 @@ impl Node {
     /// # Errors
     /// When the node is stopping.
     pub async fn members(&self) -> Result<Members, CommandError> {
-        let asked = self.0.client.command(Command::Members, Duration::ZERO);
+        let asked = self.0.router.command(Command::Members, Duration::ZERO);
         match asked.await {
             Ok(CommandOutcome::Members { leader, members }) => {
                 Ok(self.members_from_leader(leader, members))
@@ -88,7 +88,7 @@ impl Node {
     }
 
     /// The report of each member that answers within 300 ms.
-    pub async fn reports(&self, members: &Members) -> BTreeMap<u64, MemberReport> {
+    pub(crate) async fn reports(&self, members: &Members) -> BTreeMap<u64, MemberReport> {
         let asked = members.members.iter().map(|member| async move {
             if member.id == self.0.options.id {
                 let condition = self.0.service.condition().await;
@@ -97,7 +97,7 @@ impl Node {
             let (peers, call) = (&self.0.context.peers, Call::Condition);
             let asked = peers.call(member.id, &member.address, &call, CONDITION_TIME);
             match asked.await {
-                Ok(Answer::Condition(condition)) => {
+                Ok(PeerResponse::Condition(condition)) => {
                     Some((member.id, MemberReport::Runs(condition)))
                 }
                 Ok(_) => None,
@@ -129,7 +129,7 @@ impl Node {
 
     /// Records that a backup of this node was verified and stored. `at` is the time, in seconds
     /// since 1970. The record survives a restart.
-    pub async fn note_backup(&self, at: u64) {
+    pub(crate) async fn note_backup(&self, at: u64) {
         counters::LAST_BACKUP.set(at);
         self.0.backup_reach.note_kept(&self.0.context.log);
         let (sender, recorded) = oneshot::channel();
@@ -181,7 +181,7 @@ impl Node {
     /// See [`CommandError`]; without a leader there is no response.
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
-        match self.0.client.command(command, Duration::ZERO).await? {
+        match self.0.router.command(command, Duration::ZERO).await? {
             CommandOutcome::Restart(reason) => Ok(reason),
             _ => Err(CommandError::Unconfirmed),
         }
@@ -205,18 +205,18 @@ impl Node {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
             let planned = PlannedWrites {
                 target: &sqlite,
-                kind: Kind::Sqlite,
+                kind: FileKind::Sqlite,
                 backup: Some(backup),
                 extra_bytes: 0,
                 files_to_retire: std::slice::from_ref(&redb),
             };
-            preflight::dry_run_with_warning(&redb, planned, |take| for_each_pair(machine, take))
+            checks::dry_run_with_warning(&redb, planned, |take| for_each_pair(machine, take))
         });
         dry_run.await.map(Some)
     }
 
     async fn command(&self, command: Command) -> Result<CommandOutcome, CommandError> {
-        self.0.client.command(command, LEADER_WAIT_LIMIT).await
+        self.0.router.command(command, LEADER_WAIT_LIMIT).await
     }
 }
 

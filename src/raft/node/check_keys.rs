@@ -23,7 +23,7 @@ struct Keys {
 impl Node {
     pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
         // A member that can repair itself leaves the write to an intact leader.
-        let corruption = self.0.context.condition.corruption.now();
+        let corruption = self.0.context.shared.corruption.now();
         let stays_corrupt =
             corruption.is_some_and(|corruption| corruption.repair == Repair::NoSoundMember);
         if !stays_corrupt && !self.is_migrating() {

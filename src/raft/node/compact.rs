@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::Node;
-use crate::sqlite::SCHEMA_CORRUPT;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
 use crate::protocol::api::responses::Compacted;
 use crate::raft::{CommandError, Consistency, RequestError};
 use crate::sqlite::OpenError;
+use crate::sqlite::SCHEMA_CORRUPT;
 use crate::store::{self, StorageError};
 use crate::telemetry::storage_failure::Operation;
 use crate::telemetry::{events, milliseconds};
@@ -34,7 +34,9 @@ impl Node {
             Ok(done) => Ok(done),
             Err(StorageError::Open(OpenError::Foreign { found, remedy, .. })) => {
                 let remedy = remedy.as_deref().unwrap_or(SCHEMA_CORRUPT);
-                Err(CommandError::Refused(format!("a compaction would lose {found}; {remedy}")))
+                Err(CommandError::Refused(format!(
+                    "a compaction would lose {found}; {remedy}"
+                )))
             }
             Err(error @ StorageError::InUse { .. }) => Err(CommandError::Refused(format!(
                 "nothing was compacted: {error}, and try again"
@@ -47,7 +49,7 @@ impl Node {
 
 /// Makes the copy at `to`. The caller holds the turn, and removes what is left there.
 pub(super) fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
-    node.0.context.condition.corruption.ensure_intact()?;
+    node.0.context.shared.corruption.ensure_intact()?;
     let machine = &node.0.context.state_machine;
     // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
     // of the write-ahead log, and fails before any work is done if another program reads.
@@ -60,7 +62,7 @@ pub(super) fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError>
     if compacted {
         let milliseconds = milliseconds(began.elapsed());
         tracing::info!(
-            target: "aspen::storage",
+            target: "aspen::store",
             MESSAGE_ID = events::COMPACTED,
             ASPEN_BYTES = after,
             ASPEN_DURATION_MS = milliseconds,

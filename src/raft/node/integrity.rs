@@ -13,8 +13,8 @@ use crate::raft::corruption::actions::forwarded_read::{self, ReadTarget};
 use crate::raft::corruption::backup_reach::BackupReach;
 use crate::raft::corruption::periodic_comparison::ComparisonState;
 use crate::raft::corruption::scrubber::Scrubber;
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
+use crate::raft::shared_state::SharedState;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::digest_at_index::Digests;
@@ -31,12 +31,12 @@ const PURGE_POLL: Duration = Duration::from_millis(50);
 pub(super) async fn load(
     dir: &DataDir,
     state_machine: &Arc<StateMachine>,
-    condition: &ApplyCondition,
+    shared: &SharedState,
     opened: &OpenedLog,
 ) -> Result<(ComparisonState, Arc<BackupReach>), StartError> {
     let dir = dir.clone();
     let state_machine = Arc::clone(state_machine);
-    let corruption = Arc::clone(&condition.corruption);
+    let corruption = Arc::clone(&shared.corruption);
     let log = opened.log.clone();
     let is_alone = opened.alone;
     let found = opened.corruption.clone();
@@ -68,7 +68,7 @@ impl Node {
 
     /// Whether this node knows that its state machine is corrupt.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.0.context.condition.corruption.now().is_some()
+        self.0.context.shared.corruption.now().is_some()
     }
 
     /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
@@ -80,7 +80,7 @@ impl Node {
     ) -> Result<QueryResult, RequestError> {
         let is_corruption = match &error {
             RequestError::Storage(error) => error.corruption().is_some(),
-            RequestError::Corrupt(_) => self.0.client.inactive_reason().is_none(),
+            RequestError::Corrupt(_) => self.0.router.inactive_reason().is_none(),
             _ => false,
         };
         if !is_corruption {
@@ -128,7 +128,7 @@ impl Node {
         match self
             .0
             .context
-            .condition
+            .shared
             .corruption
             .refusal_of_read(consistency)
         {
@@ -154,7 +154,7 @@ impl Node {
     }
 
     pub(super) fn storage_failed(&self, operation: Operation, error: StorageError) -> RequestError {
-        self.0.context.condition.corruption.note(&error);
+        self.0.context.shared.corruption.note(&error);
         self.request_error(operation, error)
     }
 
@@ -175,7 +175,7 @@ impl Node {
     /// a new checksum as they are, and become those of all members.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
         let context = &self.0.context;
-        let corruption = &context.condition.corruption;
+        let corruption = &context.shared.corruption;
         let refused =
             |reason: &str| CommandError::Refused(format!("no row was accepted: {reason}"));
         if !accept || corruption.now().is_none() {

@@ -31,9 +31,9 @@ impl Node {
         request: Request,
     ) -> Result<AppliedWrite, RequestError> {
         self.check_keys_of(&request).await?;
-        self.0.client.require_level(request.feature_level()).await?;
-        let client = &self.0.client;
-        client.write(request, requester, LEADER_WAIT_LIMIT).await
+        self.0.router.require_level(request.feature_level()).await?;
+        let router = &self.0.router;
+        router.write(request, requester, LEADER_WAIT_LIMIT).await
     }
 
     /// The value of a key.
@@ -134,8 +134,8 @@ impl Node {
     ) -> Result<QueryResult, RequestError> {
         let target = ReadTarget::Page(range.clone());
         let read = Box::pin(async {
-            if let Some(confirmation) = self.0.client.confirmation(consistency) {
-                self.0.client.confirm_shared(confirmation).await?;
+            if let Some(confirmation) = self.0.router.confirmation(consistency) {
+                self.0.router.confirm_shared(confirmation).await?;
             }
             self.run_on(&SCANS, Operation::Read, move |machine| {
                 without_row_check(|| scan(machine, &range))

@@ -20,12 +20,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-pub use self::status::RaftStatus;
+pub(crate) use self::status::RaftStatus;
 use super::context::Context;
 use super::corruption::actions::{repair, scrub};
 use super::corruption::backup_reach::BackupReach;
 use super::corruption::periodic_comparison::{self, ComparisonState};
-use super::disk::apply_blocked::ApplyCondition;
 use super::disk::health::HealthChannel;
 use super::disk::usage::DiskUsageReader;
 use super::disk::vote_durability::Votes;
@@ -39,7 +38,7 @@ use super::membership::compare_settings::SettingsComparison;
 use super::membership::{report_changes, watcher};
 use super::network::factory::Network;
 use super::options::Options;
-use super::router::LeaderClient;
+use super::router::Router;
 use super::router::read_batcher::Reads;
 use super::server::{self, Service};
 use super::snapshot::outgoing::SnapshotFiles;
@@ -49,7 +48,7 @@ use super::start_error::StartError;
 use super::storage::digest_at_index::WholeRead;
 use super::storage::log_compaction;
 use super::storage::log_storage::LogStore;
-use super::storage::state_machine::{Offered, RaftAdapter};
+use super::storage::state_machine::{LastGiven, RaftAdapter};
 use super::timing::{LONG_HANG, TOO_SLOW};
 use super::ttl::expire_keys;
 use super::ttl::timers::ExpiryTimers;
@@ -62,7 +61,8 @@ use crate::model::raft_metadata::LogId;
 use crate::net::certificate::TlsError;
 use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
 use crate::raft::identity::recovery_record::RecoveryRecord;
-use crate::store::disk_reserve::Space;
+use crate::raft::shared_state::SharedState;
+use crate::store::disk_reserve::SpaceAccount;
 use crate::store::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;
 use crate::telemetry::storage_failure::Operation;
@@ -77,7 +77,7 @@ pub struct Node(Arc<RunningNode>);
 struct RunningNode {
     options: Options,
     context: Context,
-    client: LeaderClient,
+    router: Router,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
@@ -90,13 +90,13 @@ struct RunningNode {
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
     stall_monitor: StallMonitor,
-    offered: Offered,
+    last_given: LastGiven,
 }
 
 impl Node {
     #[cfg(test)]
-    pub(super) fn client(&self) -> &LeaderClient {
-        &self.0.client
+    pub(super) fn router(&self) -> &Router {
+        &self.0.router
     }
 
     /// Opens the log, checks it against the state machine, and starts consensus.
@@ -135,16 +135,16 @@ impl Node {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
-        let (condition, space) = watch_disk(dir, &*state_machine, &options).await?;
-        let gate = WriteGate::new(options.id, &log, &state_machine, &condition, &space);
+        let (shared, space) = watch_disk(dir, &*state_machine, &options).await?;
+        let gate = WriteGate::new(options.id, &log, &state_machine, &shared, &space);
         let store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
         let (comparison, backup_reach) =
-            integrity::load(dir, &state_machine, &condition, &opened).await?;
-        let adapter = raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
+            integrity::load(dir, &state_machine, &shared, &opened).await?;
+        let adapter = raft_adapter(dir, &store, &state_machine, &shared, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
-        let offered = Arc::clone(&adapter.offered);
-        let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path()).into();
+        let last_given = Arc::clone(&adapter.last_given);
+        let files = SnapshotFiles::new(&state_machine, &shared, dir.copy_path()).into();
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             reason = gate.until_exhausted() => return Err(StartError::Full(reason)),
@@ -167,7 +167,7 @@ impl Node {
             id: options.id,
             log,
             state_machine,
-            condition,
+            shared,
             space,
             raft: startup.run_unless_disk_full(&gate).await?,
             peers,
@@ -179,11 +179,11 @@ impl Node {
             reports: Arc::default(),
             election_timeout,
         };
-        let client = LeaderClient::new(context.clone());
+        let router = Router::new(context.clone());
         let service = peer_service(
             dir,
             &options,
-            &client,
+            &router,
             &comparison,
             &files,
             vote_lease,
@@ -194,12 +194,12 @@ impl Node {
         Ok(Self(Arc::new(RunningNode {
             stall_monitor: disk_stall::watch(&context, vote_lease),
             change_reporter: report_changes::start(&context),
-            maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&offered)),
-            offered,
-            reads: Reads::start(&client, options.readers),
+            maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&last_given)),
+            last_given,
+            reads: Reads::start(&router, options.readers),
             options,
             context,
-            client,
+            router,
             snapshot_files: files,
             recovery,
             lag,
@@ -213,7 +213,7 @@ impl Node {
     ///
     /// # Errors
     /// When a reader blocks the checkpoint, the disk is full, or the state machine fails.
-    pub async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
+    pub(crate) async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
         self.run_on(&OPERATORS, Operation::Checkpoint, |machine| {
             machine.checkpoint()
         })
@@ -250,7 +250,7 @@ impl Node {
     pub(crate) async fn make_backup(&self) -> Result<BackupFile, RequestError> {
         // The data of a node that is not an active member may be empty or outdated. Refuse the
         // backup, because an operator would mistake it for the newest good one.
-        if let Some(reason) = self.0.client.inactive_reason() {
+        if let Some(reason) = self.0.router.inactive_reason() {
             return Err(RequestError::NoMember(reason));
         }
         self.require_servable(Consistency::Stale)?;
@@ -279,7 +279,7 @@ impl Node {
     ///
     /// # Errors
     /// When the state machine fails.
-    pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
+    pub(crate) async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
         let digests = self.0.service.comparison.digests();
         let computed = digests.compute_at(index, |_| WholeRead::Digest).await;
         let computed = computed.map_err(|error| self.request_error(Operation::Digest, error))?;
@@ -294,7 +294,7 @@ impl Node {
     pub async fn ready(&self) -> Result<(), RequestError> {
         self.require_servable(Consistency::Linearizable)?;
         let context = &self.0.context;
-        let waits = *context.condition.waits.lock();
+        let waits = *context.shared.waits.lock();
         // A leader would have given way to a better member, so a load balancer may have no other node.
         let is_too_slow = !is_leader(&context.raft) && waits.sync.current >= TOO_SLOW;
         let mut health = context.gate.refresh_health();
@@ -307,7 +307,7 @@ impl Node {
         if let Some(reason) = context.peers.replication_stall() {
             return Err(RequestError::Stalled(reason));
         }
-        self.0.client.confirm_ready().await
+        self.0.router.confirm_ready().await
     }
 
     /// The last applied entry.
@@ -364,7 +364,7 @@ impl Node {
     ///
     /// # Errors
     /// When a file cannot be used; the current secret or certificates stay in use.
-    pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
+    pub(crate) fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
         let warnings = self
             .0
             .context
@@ -403,11 +403,11 @@ async fn watch_disk(
     dir: &DataDir,
     state_machine: &StateMachine,
     options: &Options,
-) -> Result<(Arc<ApplyCondition>, Arc<Space>), StartError> {
+) -> Result<(Arc<SharedState>, Arc<SpaceAccount>), StartError> {
     let health = HealthChannel::new(options.lock_report.clone(), dir.path());
     let (dir, pages) = (dir.path().to_owned(), state_machine.page_gauge());
-    let space = blocking_step(move || Ok(Space::watch_with(&dir, pages)?)).await?;
-    Ok((Arc::new(ApplyCondition::new(health)), space))
+    let space = blocking_step(move || Ok(SpaceAccount::watch_with(&dir, pages)?)).await?;
+    Ok((Arc::new(SharedState::new(health)), space))
 }
 
 /// Wraps the state machine for openraft, and starts the thread that applies entries.
@@ -415,7 +415,7 @@ async fn raft_adapter(
     dir: &DataDir,
     store: &LogStore,
     state_machine: &Arc<StateMachine>,
-    condition: &Arc<ApplyCondition>,
+    shared: &Arc<SharedState>,
     comparison: &ComparisonState,
 ) -> Result<RaftAdapter, StartError> {
     let log = store.log.clone();
@@ -423,13 +423,13 @@ async fn raft_adapter(
     let (history, timers) = saved.await?;
     Ok(RaftAdapter {
         state_machine: Arc::clone(state_machine),
-        condition: Arc::clone(condition),
+        shared: Arc::clone(shared),
         log: store.log.clone(),
         durable: store.durable(),
         floor: store.floor.clone(),
         history: Arc::new(history),
         timers: Arc::new(timers),
-        offered: Arc::default(),
+        last_given: Arc::default(),
         unanswered: Vec::new(),
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
@@ -441,7 +441,7 @@ fn start_maintenance(
     service: &Service,
     options: &Options,
     lag: &OwnLag,
-    offered: Offered,
+    last_given: LastGiven,
 ) -> [AbortHandle; 8] {
     let context = &service.leader.context;
     let backups = &service.comparison.digests().scrubber.backups;
@@ -452,7 +452,7 @@ fn start_maintenance(
         expire_keys::start(&service.leader),
         lag.watch(&context.raft),
         scrub::start(service.comparison.digests(), options.scrub),
-        repair::start(context, &service.snapshot_files, offered),
+        repair::start(context, &service.snapshot_files, last_given),
         service.settings.start(),
     ]
 }
@@ -461,7 +461,7 @@ fn start_maintenance(
 fn peer_service(
     dir: &DataDir,
     options: &Options,
-    client: &LeaderClient,
+    router: &Router,
     comparison: &ComparisonState,
     snapshot_files: &Arc<SnapshotFiles>,
     vote_lease: VoteLease,
@@ -473,12 +473,12 @@ fn peer_service(
         log,
         state_machine,
         space,
-condition,
+        shared,
         ..
-    } = client.context.clone();
-let local = Arc::clone(peers.local());
-let machine = Arc::clone(&state_machine);
-    let receiver = Receiver::new(raft.clone(), local, machine, condition, dir.received_path());
+    } = router.context.clone();
+    let local = Arc::clone(peers.local());
+    let machine = Arc::clone(&state_machine);
+    let receiver = Receiver::new(raft.clone(), local, machine, shared, dir.received_path());
     Arc::new(Service {
         disk_usage: DiskUsageReader {
             state_machine,
@@ -490,7 +490,7 @@ let machine = Arc::clone(&state_machine);
         settings: SettingsComparison::new(peers.clone(), options.api_protection.clone()),
         raft,
         peers,
-        leader: client.clone(),
+        leader: router.clone(),
         receiver: Arc::new(receiver),
         snapshot_files: Arc::clone(snapshot_files),
         vote_lease,

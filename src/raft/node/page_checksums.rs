@@ -115,7 +115,7 @@ impl Node {
         if let Some(backup) = local::keep_former_database(&dir, is_wanted)? {
             self.0.backup_reach.look_in_data_dir();
             tracing::info!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::PAGE_CHECKSUMS_ADDED,
                 ASPEN_BACKUP = %backup.display(),
                 "The state machine now has page checksums. The former file is kept as {}",
@@ -153,7 +153,7 @@ async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
                     "The next start tries again, and so does `aspenctl compact`",
                 );
             }
-            let is_corrupt = node.0.context.condition.corruption.note(&error);
+            let is_corrupt = node.0.context.shared.corruption.note(&error);
             if !is_corrupt && !std::mem::replace(&mut has_warned, true) {
                 warn(&error, "The node keeps trying");
             }
@@ -165,7 +165,7 @@ async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
 
 fn warn(error: &StorageError, next: &str) {
     tracing::warn!(
-        target: "aspen::storage",
+        target: "aspen::store",
         MESSAGE_ID = events::PAGE_CHECKSUMS_MISSING,
         "The node serves without page checksums, so it could return a corrupt value: {}. {next}",
         Chain(error)

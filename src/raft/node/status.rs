@@ -10,11 +10,11 @@ use crate::fs::names::DataDir;
 use crate::model::raft_metadata::LogId;
 use crate::protocol::api::corruption::Integrity;
 use crate::raft::Member;
-use crate::raft::liveness::{leadership_transfer, survey};
+use crate::raft::identity::recovery_record::RecoveryRecord;
+use crate::raft::liveness::{leadership_transfer, observe};
 use crate::raft::membership::change;
 use crate::raft::router::feature_level;
 use crate::raft::types::{Types, addresses, to_log_id};
-use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::store::Sizes;
 use crate::store::disk_reserve::Free;
 use crate::telemetry::milliseconds;
@@ -30,15 +30,15 @@ pub struct RaftStatus {
     pub feature_level: u32,
     /// The members that are not known to support the next feature level, and so prevent its use.
     /// Empty if this release supports no higher level.
-    pub feature_level_waits_for: Vec<u64>,
+    pub(crate) feature_level_waits_for: Vec<u64>,
     /// This node's membership: `voter`, `learner`, `joining` (not yet a
     /// member), `removed`, or `barred`.
     pub membership: &'static str,
     /// Why this node takes no part, if it is fenced.
-    pub barred: Option<String>,
+    pub(crate) barred: Option<String>,
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`. A leader that has lost its
     /// majority is a candidate.
-    pub role: &'static str,
+    pub(crate) role: &'static str,
     /// The current term.
     pub term: u64,
     /// The leader's id. `None` if none is known, if the leader has been silent for two election
@@ -51,13 +51,13 @@ pub struct RaftStatus {
     /// The term of the last entry, and the id of the leader that wrote it. Both are needed, because
     /// openraft allows two successive leaders in one term. Of two logs, the one with the greater
     /// pair is more up-to-date. If the pairs are equal, the longer log is more up-to-date.
-    pub last_log_term_and_leader: Option<(u64, u64)>,
+    pub(crate) last_log_term_and_leader: Option<(u64, u64)>,
     /// The last entry that this node knows to be committed.
-    pub committed: Option<u64>,
+    pub(crate) committed: Option<u64>,
     /// The last applied entry.
     pub last_applied: Option<LogId>,
     /// The last purged entry.
-    pub last_purged: Option<u64>,
+    pub(crate) last_purged: Option<u64>,
     /// The last entry in a snapshot.
     pub snapshot: Option<u64>,
     /// Milliseconds since a majority last answered this leader. `None` if this node does not lead,
@@ -66,13 +66,13 @@ pub struct RaftStatus {
     /// The backend.
     pub backend: &'static str,
     /// The sizes of the state machine.
-    pub sizes: Sizes,
+    pub(crate) sizes: Sizes,
     /// The bytes that a compaction gives back; `None` if that is not known.
-    pub reclaimable_bytes: Option<u64>,
+    pub(crate) reclaimable_bytes: Option<u64>,
     /// The bytes that a running compaction has copied.
-    pub compaction_bytes: Option<u64>,
+    pub(crate) compaction_bytes: Option<u64>,
     /// The size of the Raft log, in bytes.
-    pub log_bytes: u64,
+    pub(crate) log_bytes: u64,
     /// Free space in the data directory; `None` if it cannot be determined.
     pub disk: Option<Free>,
     /// Why writes are refused for lack of disk space, if they are.
@@ -88,9 +88,9 @@ pub struct RaftStatus {
     pub(crate) integrity: Integrity,
     /// For whom a new cluster waits, and one error for each member to which the last connection
     /// attempt failed.
-    pub peer_errors: Vec<String>,
+    pub(crate) peer_errors: Vec<String>,
     /// How this node's cluster was founded, if it was founded on the data of another cluster.
-    pub recovery: Option<RecoveryRecord>,
+    pub(crate) recovery: Option<RecoveryRecord>,
     /// The fatal error that has stopped consensus, if there is one. The node then exits soon.
     pub failed: Option<String>,
 }
@@ -156,13 +156,13 @@ impl Node {
     /// The last entry that member `id` is known to have. Only the leader knows it.
     pub(crate) fn last_replicated(&self, id: u64) -> Option<LogId> {
         let metrics = self.0.context.raft.metrics();
-        let matched = survey::matched(&metrics.borrow_watched(), id);
+        let matched = observe::matched(&metrics.borrow_watched(), id);
         matched.as_ref().map(to_log_id)
     }
 
     /// The position to report for `index` where an operator compares it with that before a restart.
     pub(crate) fn without_resume_entries(&self, index: u64) -> u64 {
-        self.0.context.condition.run.without_resume_entries(index)
+        self.0.context.shared.run.without_resume_entries(index)
     }
 
     /// The last entry in the latest snapshot.
@@ -192,7 +192,7 @@ impl Node {
 
     /// For which initial members this node waits before it forms a cluster, if it does.
     pub(crate) fn formation_wait(&self) -> Option<String> {
-        self.0.context.condition.run.formation_wait.lock().clone()
+        self.0.context.shared.run.formation_wait.lock().clone()
     }
 
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].

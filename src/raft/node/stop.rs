@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::protocol::peer::Refusal;
+use crate::protocol::peer::CommandRefusal;
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::start_error::StartError;
 use crate::telemetry::events;
@@ -49,7 +49,7 @@ impl Node {
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
         let (raft, election_timeout) = (&node.context.raft, node.options.election_timeout);
-        node.context.condition.prepare_to_stop();
+        node.context.shared.prepare_to_stop();
         node.stall_monitor.stop_acting().await;
         raft.runtime_config().elect(false);
         // An election that this node has already started may still make it the leader.
@@ -61,8 +61,8 @@ impl Node {
         // A timeout is harmless: a candidate that got no responses in this time cannot win.
         let _ = decided.await;
         match leadership_transfer::transfer(&node.context, None).await {
-            Ok(_) | Err(Refusal::NotLeader) => {}
-            Err(Refusal::Refused(reason)) => tracing::info!(
+            Ok(_) | Err(CommandRefusal::NotLeader) => {}
+            Err(CommandRefusal::Refused(reason)) => tracing::info!(
                 target: "aspen::raft::node::stop",
                 "Leadership is not handed over: {reason}"
             ),
@@ -75,7 +75,7 @@ impl Node {
         }
         // Wait even if this node does not lead now: it may have accepted forwarded writes while it
         // led.
-        let answered = node.client.until_forwarded_writes_end();
+        let answered = node.router.until_forwarded_writes_end();
         if timeout(RESPONSE_TIME, answered).await.is_err() {
             tracing::warn!(
                 target: "aspen::raft::node::stop",
@@ -97,7 +97,7 @@ impl Node {
         node.peer_server.abort();
         node.change_reporter.abort();
         node.stall_monitor.stop_acting().await;
-        node.context.condition.stop();
+        node.context.shared.stop();
         let closed = tokio::select! {
             biased;
             closed = self.close() => closed,
@@ -109,11 +109,11 @@ impl Node {
 
     /// Returns, with a warning, once the disk hangs and still hangs [`CLOSE_TIME`] later.
     async fn give_up_on_hung_disk(&self) {
-        let (condition, dir) = (&self.0.context.condition, self.0.context.space.dir());
+        let (shared, dir) = (&self.0.context.shared, self.0.context.space.dir());
         loop {
-            condition.until_hung().await;
+            shared.until_hung().await;
             sleep(CLOSE_TIME).await;
-            if condition.health.now().hangs {
+            if shared.health.now().hangs {
                 break;
             }
         }
@@ -138,8 +138,8 @@ impl Node {
         }
         // openraft does not wait for the entries that are being applied, and the saved history must
         // have their effects. A repair holds this lock for long, and discards the history anyway.
-        let _no_more_entries = match node.context.condition.corruption.now() {
-            None => Some(node.offered.lock().await),
+        let _no_more_entries = match node.context.shared.corruption.now() {
+            None => Some(node.last_given.lock().await),
             Some(_) => None,
         };
         let log = node.context.log.clone();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Node;
-use crate::raft::watch::history::{HistoryFloor, WatchCursor};
 use crate::raft::router::Confirmation;
+use crate::raft::watch::history::{HistoryFloor, WatchCursor};
 use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
 
 /// "Nothing has changed" may be this much out of date.
@@ -45,7 +45,7 @@ impl Node {
         let history = Arc::clone(&self.0.context.history);
         let is_superseded = self.0.context.peers.local().cluster.is_superseded();
         if is_superseded || after.is_none_or(|after| after > history.span().1) {
-            self.0.client.confirm_shared(Confirmation::Majority).await?;
+            self.0.router.confirm_shared(Confirmation::Majority).await?;
         }
         let (floor, last) = history.span();
         if after.is_some_and(|after| after < floor) {
@@ -77,7 +77,7 @@ impl Watch {
         &mut self,
         give_up: impl Future<Output = ()>,
     ) -> Result<ChangeBatch, WatchError> {
-        let corruption = &self.node.0.context.condition.corruption;
+        let corruption = &self.node.0.context.shared.corruption;
         tokio::select! {
             biased;
             corruption = corruption.until_reads_are_refused() => Err(self.node.refusal_for(&corruption).into()),
@@ -90,7 +90,7 @@ impl Watch {
     /// Fails if this node is cut off or removed: to a watcher, that looks like keys that never change.
     pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
         let (node, recent) = (&self.node.0, Consistency::Bounded(MAX_LAG));
-        match node.client.confirmation(recent) {
+        match node.router.confirmation(recent) {
             // A read, because many watchers ask at once, and reads share their rounds.
             Some(_) => node.reads.get(String::new(), recent).await.map(drop),
             None => Ok(()),

@@ -8,10 +8,10 @@
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::LeaderClient;
+use super::Router;
 use crate::model::compatibility;
 use crate::model::entry::Request;
-use crate::protocol::peer::{Command, CommandOutcome, Refusal};
+use crate::protocol::peer::{Command, CommandOutcome, CommandRefusal};
 use crate::protocol::write_result::WriteResult::{DiskFull, Locked, Stalled};
 use crate::raft::liveness::leadership_transfer::leader_metrics;
 use crate::raft::network::{CONNECT_TIME, LocalNode};
@@ -30,15 +30,15 @@ pub(crate) fn waits_for(local: &LocalNode, members: &RaftMembership, level: u32)
     behind.map(|(id, _)| id).collect()
 }
 
-fn upgrade_needed(members: &[u64]) -> Refusal {
+fn upgrade_needed(members: &[u64]) -> CommandRefusal {
     let members = Vec::from_iter(members.iter().map(|id| format!("node {id}"))).join(" and ");
-    Refusal::Refused(format!(
+    CommandRefusal::Refused(format!(
         "a ttl, or a condition on a batch, needs release 0.3.0 or later on every member; upgrade \
          or start {members}, or remove a member that will not come back: aspenctl members remove ID"
     ))
 }
 
-impl LeaderClient {
+impl Router {
     fn has_level(&self, level: u32) -> bool {
         level == 0 || self.context.state_machine.applied().feature_level >= level
     }
@@ -58,9 +58,9 @@ impl LeaderClient {
         }
     }
 
-    pub(super) async fn raise_level(&self, level: u32) -> Result<CommandOutcome, Refusal> {
+    pub(super) async fn raise_level(&self, level: u32) -> Result<CommandOutcome, CommandRefusal> {
         let (peers, local) = (&self.context.peers, self.context.peers.local());
-        let behind = || -> Result<_, Refusal> {
+        let behind = || -> Result<_, CommandRefusal> {
             let stored = leader_metrics(&self.context.raft)?.membership_config;
             Ok(match level > compatibility::feature_level() {
                 true => vec![local.id()],
@@ -84,9 +84,9 @@ impl LeaderClient {
             if !self.propose_as_leader(Request::Level { level }).await {
                 return Err(match self.write_refusal() {
                     Some(DiskFull(reason) | Locked(reason) | Stalled(reason)) => {
-                        Refusal::NotYet(reason)
+                        CommandRefusal::NotYet(reason)
                     }
-                    _ => Refusal::NotLeader,
+                    _ => CommandRefusal::NotLeader,
                 });
             }
             local.cluster.set_feature_level(level);

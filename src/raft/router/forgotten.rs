@@ -9,7 +9,7 @@
 
 use tokio::time::timeout;
 
-use super::{Route, LeaderClient};
+use super::{Route, Router};
 use crate::model::entry::{Idempotent, Request};
 use crate::model::idempotency::{self, Recollection};
 use crate::os::blocking_pool::READS;
@@ -17,7 +17,7 @@ use crate::protocol::write_result::WriteResult;
 use crate::raft::timing::REQUEST_TIME;
 use crate::store::without_row_check;
 
-impl LeaderClient {
+impl Router {
     /// Like [`Self::propose_all`], for writes that may each have an `after`.
     pub(super) async fn propose_unless_forgotten(
         &self,

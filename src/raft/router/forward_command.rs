@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
-use super::{Route, LeaderClient};
+use super::{Route, Router};
 use crate::protocol::api::responses::NEWCOMER_UNREACHABLE;
-use crate::protocol::peer::{Answer, Call, Command, CommandOutcome, Refusal};
+use crate::protocol::peer::{Call, Command, CommandOutcome, CommandRefusal, PeerResponse};
 use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::membership::{change, own_address};
@@ -19,7 +19,7 @@ use crate::telemetry::Chain;
 /// own timeout. If they take longer than this together, the command is unconfirmed.
 const COMMAND_TIME: Duration = Duration::from_secs(25);
 
-impl LeaderClient {
+impl Router {
     /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.
     pub(crate) async fn command(
         &self,
@@ -30,7 +30,7 @@ impl LeaderClient {
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
             let result = match self.route() {
-                Route::Unknown => Err(Refusal::NotLeader),
+                Route::Unknown => Err(CommandRefusal::NotLeader),
                 Route::Me => self.execute(command.clone()).await,
                 Route::Other { id, address } => {
                     self.forward_command(id, &address, command.clone()).await
@@ -38,16 +38,18 @@ impl LeaderClient {
             };
             match result {
                 Ok(outcome) => return Ok(outcome),
-                Err(Refusal::NoMember(reason)) => return Err(CommandError::NoMember(reason)),
-                Err(Refusal::Refused(reason)) => return Err(CommandError::Refused(reason)),
-                Err(Refusal::NotYet(reason)) => return Err(CommandError::NotYet(reason)),
-                Err(Refusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
-                Err(Refusal::NotLeader)
+                Err(CommandRefusal::NoMember(reason)) => {
+                    return Err(CommandError::NoMember(reason));
+                }
+                Err(CommandRefusal::Refused(reason)) => return Err(CommandError::Refused(reason)),
+                Err(CommandRefusal::NotYet(reason)) => return Err(CommandError::NotYet(reason)),
+                Err(CommandRefusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
+                Err(CommandRefusal::NotLeader)
                     if remaining(time_limit).is_zero() || self.inactive_reason().is_some() =>
                 {
                     return Err(self.no_leader_error().into());
                 }
-                Err(Refusal::NotLeader) => {
+                Err(CommandRefusal::NotLeader) => {
                     self.wait_for_leader_change(remaining(time_limit)).await?;
                 }
             }
@@ -55,7 +57,7 @@ impl LeaderClient {
     }
 
     /// Carries out a command on this node, if it leads.
-    pub(crate) async fn execute(&self, command: Command) -> Result<CommandOutcome, Refusal> {
+    pub(crate) async fn execute(&self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
         match command {
             Command::Lead(to) => {
                 let Leadership { leader, term } =
@@ -92,7 +94,7 @@ impl LeaderClient {
     /// earlier node would never accept the new one, and would wait for it. So a former member must
     /// answer. A leader has no record of itself: unless it finds itself at its new address, it hands
     /// leadership over, and the next leader checks.
-    async fn check_node(&self, id: u64, peer: &str, voter: bool) -> Result<bool, Refusal> {
+    async fn check_node(&self, id: u64, peer: &str, voter: bool) -> Result<bool, CommandRefusal> {
         let (raft, local) = (&self.context.raft, self.context.peers.local());
         let identify = self.context.peers.identify_at(id, peer);
         if id == local.id() {
@@ -103,9 +105,9 @@ impl LeaderClient {
                 return Ok(true);
             }
             leadership_transfer::transfer(&self.context, None).await?;
-            return Err(Refusal::NotLeader);
+            return Err(CommandRefusal::NotLeader);
         }
-        let refused = |reason: String| Err(Refusal::Refused(reason));
+        let refused = |reason: String| Err(CommandRefusal::Refused(reason));
         // Until the cluster has agreed on its id, every joining node refuses.
         let was_provisional = local.cluster.is_provisional();
         let error = match identify.await {
@@ -145,12 +147,12 @@ impl LeaderClient {
                  data directory, and start it with cluster.join = true"
             )),
             HandshakeError::Refused(_) if was_provisional && !is_former => Ok(false),
-            HandshakeError::Refused(_) if was_provisional => Err(Refusal::NotYet(
+            HandshakeError::Refused(_) if was_provisional => Err(CommandRefusal::NotYet(
                 "the cluster has agreed on no id yet. Repeat the request".into(),
             )),
             HandshakeError::Refused(_) => refused(format!("the node at {peer} has {reason}")),
             _ if is_former || voter && !change::is_voter(raft, id) => {
-                Err(Refusal::NotYet(format!(
+                Err(CommandRefusal::NotYet(format!(
                     "node {id} at {peer} cannot be reached: {reason}. It {NEWCOMER_UNREACHABLE}, with \
                  cluster.join = true and that address as its cluster.peer_listen. If it has \
                  started without cluster.join, it has formed a cluster of its own: stop it, and \
@@ -161,14 +163,14 @@ impl LeaderClient {
         }
     }
 
-    fn members(&self) -> Result<CommandOutcome, Refusal> {
+    fn members(&self) -> Result<CommandOutcome, CommandRefusal> {
         let (leader, members) = change::members(&self.context)?;
         Ok(CommandOutcome::Members { leader, members })
     }
 
     /// Takes the lock that allows one membership change at a time. Fails at once if it is held.
-    fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
-        let busy = |_| Refusal::NotYet("another change of members is under way".into());
+    fn begin_change(&self) -> Result<MutexGuard<'_, ()>, CommandRefusal> {
+        let busy = |_| CommandRefusal::NotYet("another change of members is under way".into());
         self.membership_change.try_lock().map_err(busy)
     }
 
@@ -179,7 +181,7 @@ impl LeaderClient {
             && let Err(refusal) = change::complete_change(&self.context.raft).await
         {
             tracing::debug!(
-                target: "aspen::raft::client::forward_command",
+                target: "aspen::raft::router",
                 "A change of members is still incomplete: {refusal:?}"
             );
         }
@@ -190,18 +192,18 @@ impl LeaderClient {
         id: u64,
         address: &str,
         command: Command,
-    ) -> Result<CommandOutcome, Refusal> {
+    ) -> Result<CommandOutcome, CommandRefusal> {
         let call = |_| Some(Call::Command(command));
         match self.forward(id, address, call, COMMAND_TIME).await {
-            Ok(Some(Answer::Commanded(result))) => result,
-            Ok(Some(_)) => Err(Refusal::Unconfirmed),
-            Ok(None) => Err(Refusal::NotLeader),
+            Ok(Some(PeerResponse::Commanded(result))) => result,
+            Ok(Some(_)) => Err(CommandRefusal::Unconfirmed),
+            Ok(None) => Err(CommandRefusal::NotLeader),
             Err(error) => {
                 tracing::debug!(
-                    target: "aspen::raft::client::forward_command",
+                    target: "aspen::raft::router",
                     "A command is unconfirmed: {}", Chain(&error)
                 );
-                Err(Refusal::Unconfirmed)
+                Err(CommandRefusal::Unconfirmed)
             }
         }
     }

@@ -47,14 +47,14 @@ use self::requester::Requester;
 use self::write_batcher::PendingWrite;
 use super::context::Context;
 use super::liveness::leadership_transfer::is_established_leader;
-use super::liveness::survey;
+use super::liveness::observe;
 use super::network::{CONNECT_TIME, PeerError};
 use super::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use super::types::from_log_id;
 use super::{AppliedWrite, Consistency, RequestError};
 use crate::model::entry::Request;
 use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::protocol::report::Report;
 use crate::protocol::write_result::WriteResult;
 
@@ -79,7 +79,7 @@ pub(super) enum Confirmation {
 
 /// Sends requests to the leader; a cheap handle.
 #[derive(Clone)]
-pub(super) struct LeaderClient {
+pub(crate) struct Router {
     pub(super) context: Context,
     /// The writes that wait for `write_batcher`. The channel needs no limit of its own, because the
     /// API limits the number of concurrent requests.
@@ -104,10 +104,10 @@ enum Route {
     Other { id: u64, address: String },
 }
 
-impl LeaderClient {
+impl Router {
     pub(super) fn new(context: Context) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
-        let client = Self {
+        let router = Self {
             context,
             queue,
             forwarded_writes: Arc::default(),
@@ -116,14 +116,14 @@ impl LeaderClient {
             shared_rounds: Arc::new(Semaphore::new(MAX_SHARED_ROUNDS)),
             round_trip: Arc::default(),
         };
-        // The batcher's task must end when the last `LeaderClient` of the callers is dropped. So
+        // The batcher's task must end when the last `Router` of the callers is dropped. So
         // the batcher's own copy gets a dummy sender, which does not keep the queue open.
         let batcher = Self {
             queue: mpsc::unbounded_channel().0,
-            ..client.clone()
+            ..router.clone()
         };
         tokio::spawn(batcher.run_batches(waiting));
-        client
+        router
     }
 
     /// Writes on the leader. If there is no leader, waits up to `time_limit` for one. An
@@ -159,9 +159,7 @@ impl LeaderClient {
                 Some(result) => result,
                 // Do not queue the write while there is no leader. Each attempt clones the request,
                 // which would keep the event loop busy during the election.
-                None if matches!(self.route(), Route::Unknown) => {
-                    WriteResult::NotLeader
-                }
+                None if matches!(self.route(), Route::Unknown) => WriteResult::NotLeader,
                 None => {
                     let (result, reply) = oneshot::channel();
                     let write = PendingWrite {
@@ -322,7 +320,7 @@ impl LeaderClient {
             return Err(RequestError::Stalled(outage));
         }
         let only_sync_is_missing = async {
-            while self.context.condition.waits.lock().log.longest() < SLOW_SYNC
+            while self.context.shared.waits.lock().log.longest() < SLOW_SYNC
                 || !self.has_committed(upto)
             {
                 sleep(PAUSE).await;
@@ -343,8 +341,8 @@ impl LeaderClient {
     pub(super) async fn leaders_report(&self) -> Option<Report> {
         match self.route() {
             Route::Unknown => None,
-            Route::Me => Some(survey::own_report(&self.context)),
-            Route::Other { id, .. } => Box::pin(survey::ask(&self.context, id, false)).await,
+            Route::Me => Some(observe::own_report(&self.context)),
+            Route::Other { id, .. } => Box::pin(observe::ask(&self.context, id, false)).await,
         }
     }
 
@@ -372,7 +370,7 @@ impl LeaderClient {
     /// accepted may still be committed, but this node will not learn of that soon.
     async fn until_deposed_and_stalled(&self) {
         self.until_deposed(self.context.id).await;
-        self.context.condition.until_hung().await;
+        self.context.shared.until_hung().await;
     }
 
     /// Returns once no forwarded writes are under way here.
@@ -463,7 +461,7 @@ impl LeaderClient {
         address: &str,
         call: impl FnOnce(u32) -> Option<Call>,
         time_limit: Duration,
-    ) -> Result<Option<Answer>, PeerError> {
+    ) -> Result<Option<PeerResponse>, PeerError> {
         let link = tokio::select! {
             biased;
             link = self.context.peers.link(id, address, CONNECT_TIME) => link,
@@ -477,7 +475,7 @@ impl LeaderClient {
             Err(error) => Err(error),
         };
         match answered {
-            Ok(Answer::NoMember(at)) => {
+            Ok(PeerResponse::NoMember(at)) => {
                 self.context.peers.local().cluster.record_removal(at);
                 Ok(None)
             }
@@ -507,7 +505,7 @@ impl LeaderClient {
         time_limit: Duration,
     ) -> Result<(), RequestError> {
         // The start has applied all that precedes its resume entry.
-        if self.context.condition.run.resume_index() == Some(upto.index) {
+        if self.context.shared.run.resume_index() == Some(upto.index) {
             return Ok(());
         }
         let wait = Linearizer::new(upto.node_id, from_log_id(upto), None, None);

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
-use super::{Confirmation, LeaderClient};
+use super::{Confirmation, Router};
 use crate::os::blocking_pool::READS;
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
+use crate::raft::shared_state::SharedState;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, KeyAt, RequestError};
 use crate::store::{Query, QueryResult, StateMachine, StorageError, without_row_check};
@@ -37,7 +37,7 @@ struct PendingRead {
 #[derive(Clone)]
 struct Store {
     state_machine: Arc<StateMachine>,
-    condition: Arc<ApplyCondition>,
+    shared: Arc<SharedState>,
 }
 
 /// The queues of waiting reads: one for each way to confirm a read, and one for stale reads.
@@ -46,19 +46,19 @@ pub(crate) struct Reads {
     linearizable: mpsc::UnboundedSender<PendingRead>,
     lease: mpsc::UnboundedSender<PendingRead>,
     stale: mpsc::UnboundedSender<PendingRead>,
-    leader: LeaderClient,
+    leader: Router,
 }
 
 impl Reads {
     /// `rounds` is how many rounds of each kind may be under way at once. The queues are
     /// bounded by the number of requests that the API lets in.
-    pub(crate) fn start(leader: &LeaderClient, rounds: usize) -> Self {
+    pub(crate) fn start(leader: &Router, rounds: usize) -> Self {
         let queue = |confirmation| {
             let (sender, receiver) = mpsc::unbounded_channel();
             let rounds = Arc::new(Semaphore::new(rounds));
             let store = Store {
                 state_machine: Arc::clone(&leader.context.state_machine),
-                condition: Arc::clone(&leader.context.condition),
+                shared: Arc::clone(&leader.context.shared),
             };
             tokio::spawn(serve(receiver, rounds, leader.clone(), store, confirmation));
             sender
@@ -88,7 +88,7 @@ impl Reads {
 async fn serve(
     mut queue: mpsc::UnboundedReceiver<PendingRead>,
     rounds: Arc<Semaphore>,
-    leader: LeaderClient,
+    leader: Router,
     store: Store,
     confirmation: Option<Confirmation>,
 ) {
@@ -149,7 +149,7 @@ async fn respond(store: &Store, waiting: Vec<PendingRead>) {
     while !responses.is_empty() {
         let asked = most.min(keys.len());
         let state_machine = Arc::clone(&store.state_machine);
-        let _under_way = store.condition.reading.begin();
+        let _under_way = store.shared.reading.begin();
         let reading = READS.run(move || {
             let read = without_row_check(|| state_machine.read(Query::Keys(&keys[..asked])));
             (keys, read)
@@ -181,7 +181,7 @@ async fn respond(store: &Store, waiting: Vec<PendingRead>) {
             }
             // A corrupt page fails only the keys that it holds.
             Err(error)
-                if (store.condition.corruption.note(&error)
+                if (store.shared.corruption.note(&error)
                     || matches!(error, StorageError::Source(_)))
                     && asked > 1 =>
             {
@@ -189,7 +189,7 @@ async fn respond(store: &Store, waiting: Vec<PendingRead>) {
             }
             Err(error) => {
                 keys.drain(..asked);
-                let data_dir = store.condition.health.data_dir();
+                let data_dir = store.shared.health.data_dir();
                 let error = report_storage_failure(Operation::Read, data_dir, error);
                 for response in responses.drain(..asked) {
                     let _ = response.send(Err(error.clone()));

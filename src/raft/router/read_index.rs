@@ -29,10 +29,10 @@ use openraft::{LinearizerOption, ReadPolicy};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::{Confirmation, LeaderClient};
+use super::{Confirmation, Router};
 use crate::model::entry::Vote;
 use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::network::{CONNECT_TIME, Link};
 use crate::raft::timing::{READERS_LEASE, REQUEST_TIME};
 use crate::raft::types::{to_log_id, to_vote};
@@ -68,10 +68,10 @@ impl LeaderView {
     }
 }
 
-impl LeaderClient {
+impl Router {
     /// The entry that has to be applied before a read; `None` if this node does not lead, or no
     /// majority confirms that it leads.
-    pub(crate) async fn read_index(
+    pub(super) async fn read_index(
         &self,
         confirmation: Confirmation,
     ) -> Result<Option<LogId>, RequestError> {
@@ -197,8 +197,8 @@ impl LeaderClient {
             () = self.until_deposed(id) => return Ok(None),
         };
         match answered {
-            Ok(Answer::ReadIndex(upto)) => Ok(upto),
-            Ok(Answer::NoMember(at)) => {
+            Ok(PeerResponse::ReadIndex(upto)) => Ok(upto),
+            Ok(PeerResponse::NoMember(at)) => {
                 self.context.peers.local().cluster.record_removal(at);
                 Ok(None)
             }
@@ -206,7 +206,7 @@ impl LeaderClient {
             // The request changes nothing, so it may be retried.
             Err(error) => {
                 tracing::debug!(
-                    target: "aspen::raft::client::read_index",
+                    target: "aspen::raft::router",
                     "No read index: {}", Chain(&error)
                 );
                 Ok(None)
@@ -227,7 +227,7 @@ fn query_vote(link: Link) -> Option<VoteQuery> {
         let response = link.call(&Call::LastVote, REQUEST_TIME).await;
         drop(permit);
         match response {
-            Ok(Answer::LastVote(vote)) => Some((link.id(), vote)),
+            Ok(PeerResponse::LastVote(vote)) => Some((link.id(), vote)),
             _ => None,
         }
     }))

@@ -12,10 +12,10 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::requester::Requester;
-use super::{Route, LeaderClient};
+use super::{Route, Router};
 use crate::model::entry::Request;
 use crate::os::pauses::{Moment, Pause};
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::protocol::write_result::WriteResult;
 use crate::raft::disk::write_gate::SPACE_TIME;
 use crate::raft::timing::REQUEST_TIME;
@@ -62,7 +62,7 @@ impl Responder {
     }
 }
 
-impl LeaderClient {
+impl Router {
     /// Proposes writes that another node has forwarded to this one. They are never forwarded again.
     pub(crate) async fn propose_for_others(
         &self,
@@ -96,7 +96,7 @@ impl LeaderClient {
         // longer leads.
         tokio::select! {
             biased;
-            _ = self.context.condition.unlocked() => {}
+            _ = self.context.shared.unlocked() => {}
             () = self.until_deposed(self.context.id) => {}
         }
         if let Some(result) = self.write_refusal() {
@@ -110,7 +110,7 @@ impl LeaderClient {
         let deadline = Instant::now() + SPACE_TIME;
         // One round, unless the disk is nearly full or the state machine is corrupt.
         while let Some(space_requests @ [_, ..]) = space_requests.get(results.len()..) {
-            let corruption = &self.context.condition.corruption;
+            let corruption = &self.context.shared.corruption;
             let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
                 Ok(count) => {
                     self.context
@@ -160,9 +160,9 @@ impl LeaderClient {
         tokio::select! {
             biased;
             _ = self.context.peers.traffic().timeout(REQUEST_TIME, bytes, proposed) => {}
-            _ = self.context.condition.long_locked() => {}
+            _ = self.context.shared.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
-            () = self.context.condition.corruption.until_behind() => {}
+            () = self.context.shared.corruption.until_behind() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);
         results
@@ -213,8 +213,8 @@ impl LeaderClient {
             let count = queued.iter().map(fits).take_while(|fits| *fits).count();
             let batch: Vec<_> = queued.drain(..count).collect();
             last_count = count;
-            let client = self.clone();
-            tokio::spawn(async move { client.send(batch, permit).await });
+            let router = self.clone();
+            tokio::spawn(async move { router.send(batch, permit).await });
         }
     }
 
@@ -272,12 +272,12 @@ impl LeaderClient {
             })
         };
         match self.forward(id, address, call, REQUEST_TIME).await {
-            Ok(Some(Answer::Written(results))) if results.len() == count => results,
+            Ok(Some(PeerResponse::Written(results))) if results.len() == count => results,
             Ok(Some(_)) => vec![WriteResult::Unconfirmed; count],
             Ok(None) => vec![WriteResult::NotLeader; count],
             Err(error) => {
                 tracing::debug!(
-                    target: "aspen::raft::client::write_batcher",
+                    target: "aspen::raft::router",
                     "Forwarded writes are unconfirmed: {}", Chain(&error)
                 );
                 vec![WriteResult::Unconfirmed; count]

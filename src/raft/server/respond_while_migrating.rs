@@ -50,7 +50,7 @@ pub(crate) async fn respond_while_migrating(
             // No warning is needed. If the problem remains, the start reports it when it opens the
             // peer port after the migration.
             tracing::debug!(
-                target: "aspen::raft::server::answer_while_migrating",
+                target: "aspen::raft::server",
                 "Other nodes are not told of the migration: {}",
                 Chain(&error)
             );

@@ -24,13 +24,13 @@ use crate::model::raft_metadata::LogId;
 use crate::model::{entry, limits};
 use crate::os::pauses::Moment;
 use crate::protocol::peer::{
-    Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode,
+    Call, Candidacy, MemberCondition, PeerResponse, Transferred, decode, encode,
 };
 use crate::raft::corruption::actions::forwarded_read;
 use crate::raft::corruption::periodic_comparison::ComparisonState;
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
-use crate::raft::liveness::survey;
+use crate::raft::liveness::observe;
 use crate::raft::liveness::vote_lease::VoteLease;
 use crate::raft::membership::compare_settings::SettingsComparison;
 use crate::raft::network::grpc::{
@@ -40,7 +40,7 @@ use crate::raft::network::grpc::{
 use crate::raft::network::keep_alive::Receipts;
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::{LocalNode, Peers, append};
-use crate::raft::router::{Confirmation, LeaderClient};
+use crate::raft::router::{Confirmation, Router};
 use crate::raft::snapshot::fetch;
 use crate::raft::snapshot::outgoing::SnapshotFiles;
 use crate::raft::snapshot::receive::{self, Receiver};
@@ -57,7 +57,7 @@ const CLOSE_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Service {
     pub(crate) raft: Raft,
     pub(crate) peers: Peers,
-    pub(crate) leader: LeaderClient,
+    pub(crate) leader: Router,
     pub(crate) receiver: Arc<Receiver>,
     pub(crate) snapshot_files: Arc<SnapshotFiles>,
     pub(crate) vote_lease: VoteLease,
@@ -126,7 +126,7 @@ impl StreamingService<Bytes> for Rpc {
                     let context = &service.leader.context;
                     let (machine, corruption) = (
                         Arc::clone(&context.state_machine),
-                        &context.condition.corruption,
+                        &context.shared.corruption,
                     );
                     fetch::respond(machine, corruption, &service.snapshot_files, messages).await?
                 }
@@ -227,7 +227,7 @@ impl Service {
         let question = messages.message().await?.unwrap_or_default();
         let with_reach =
             decode(&question).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        single_response(&survey::respond(&self.leader.context, with_reach).await)
+        single_response(&observe::respond(&self.leader.context, with_reach).await)
     }
 
     /// Refuses the call if node `from` is not a member. The response has the log index of the
@@ -235,7 +235,7 @@ impl Service {
     /// request from a candidate whose log reaches that index. Such a candidate may have been added
     /// by a later entry that this node does not have yet. A node that knows no membership refuses
     /// nobody.
-    fn refuse_non_member(&self, from: u64, call: &Call) -> Option<Answer> {
+    fn refuse_non_member(&self, from: u64, call: &Call) -> Option<PeerResponse> {
         let membership_index = self.local().cluster.membership_index()?;
         let last_log_id = match call {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
@@ -254,10 +254,15 @@ impl Service {
         };
         let is_behind = last_log_id.is_none_or(|last| last.index < membership_index);
         (is_behind && !self.local().cluster.is_member(from))
-            .then_some(Answer::NoMember(membership_index))
+            .then_some(PeerResponse::NoMember(membership_index))
     }
 
-    async fn execute(&self, from: u64, call: Call, arrived: Moment) -> Result<Answer, Status> {
+    async fn execute(
+        &self,
+        from: u64,
+        call: Call,
+        arrived: Moment,
+    ) -> Result<PeerResponse, Status> {
         if let Some(response) = self.refuse_non_member(from, &call) {
             return Ok(response);
         }
@@ -306,15 +311,17 @@ impl Service {
                 let last = last_log_id.map(from_log_id);
                 let request = TransferLeaderRequest::new(from_vote(leader), to, last);
                 let handled = self.raft.handle_transfer_leader(request).await;
-                Ok(Answer::Transferred(match handled.map_err(stopped)? {
-                    Ok(()) => Transferred::Accepted,
-                    Err(TransferLeaderError::VoteChanged { actual, .. }) => {
-                        Transferred::VoteChanged(to_vote(&actual))
-                    }
-                    Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-                        Transferred::Behind(actual.as_ref().map(to_log_id))
-                    }
-                }))
+                Ok(PeerResponse::Transferred(
+                    match handled.map_err(stopped)? {
+                        Ok(()) => Transferred::Accepted,
+                        Err(TransferLeaderError::VoteChanged { actual, .. }) => {
+                            Transferred::VoteChanged(to_vote(&actual))
+                        }
+                        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
+                            Transferred::Behind(actual.as_ref().map(to_log_id))
+                        }
+                    },
+                ))
             }
             Call::Write(requests) => {
                 let writes = requests.into_iter().map(|request| (request, None));
@@ -326,15 +333,19 @@ impl Service {
             Call::ReadIndexWithVote(vote) => {
                 read_index(self.leader.read_index_for(from, vote).await)
             }
-            Call::LastVote => Ok(Answer::LastVote(self.leader.last_vote())),
-            Call::Disk => Ok(survey::disk_state(&self.leader.context)),
-            Call::DigestsAt(index) => Ok(Answer::Digests(self.comparison.poll_digests(index))),
+            Call::LastVote => Ok(PeerResponse::LastVote(self.leader.last_vote())),
+            Call::Disk => Ok(observe::disk_state(&self.leader.context)),
+            Call::DigestsAt(index) => {
+                Ok(PeerResponse::Digests(self.comparison.poll_digests(index)))
+            }
             Call::Compared(result) => {
                 self.comparison.record_result(result);
-                Ok(Answer::Noted)
+                Ok(PeerResponse::Noted)
             }
-            Call::Condition => Ok(Answer::Condition(self.condition().await)),
-            Call::Command(command) => Ok(Answer::Commanded(self.leader.execute(command).await)),
+            Call::Condition => Ok(PeerResponse::Condition(self.condition().await)),
+            Call::Command(command) => {
+                Ok(PeerResponse::Commanded(self.leader.execute(command).await))
+            }
         }
     }
 
@@ -343,14 +354,14 @@ impl Service {
         from: u64,
         writes: Vec<(entry::Request, Option<u64>)>,
         arrived: Moment,
-    ) -> Result<Answer, Status> {
+    ) -> Result<PeerResponse, Status> {
         // The forwarding node should have refused a write that exceeds the limits.
         let mut requests = writes.iter().map(|(request, _)| request);
         if let Some(reason) = requests.find_map(|request| limits::check_request(request).err()) {
             return Err(self.refused(from, &format!("a write that is refused: {reason}")));
         }
         let results = self.leader.propose_for_others(writes, arrived).await;
-        Ok(Answer::Written(results))
+        Ok(PeerResponse::Written(results))
     }
 
     /// This node's condition, as reported to other members.
@@ -367,9 +378,9 @@ impl Service {
     }
 
     /// The response of a restarted voter that its `vote_lease` still binds.
-    fn deny_vote(&self) -> Answer {
+    fn deny_vote(&self) -> PeerResponse {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        Answer::Voted {
+        PeerResponse::Voted {
             vote: to_vote(&vote),
             granted: false,
             last_log_id: None,
@@ -412,16 +423,16 @@ fn single_response(response: &impl Serialize) -> Result<MessageStream, Status> {
     Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
 }
 
-fn voted(response: &VoteResponse<Types>) -> Answer {
-    Answer::Voted {
+fn voted(response: &VoteResponse<Types>) -> PeerResponse {
+    PeerResponse::Voted {
         vote: to_vote(&response.vote),
         granted: response.vote_granted,
         last_log_id: response.last_log_id.as_ref().map(to_log_id),
     }
 }
 
-fn read_index(upto: Result<Option<LogId>, RequestError>) -> Result<Answer, Status> {
-    upto.map(Answer::ReadIndex).map_err(stopped)
+fn read_index(upto: Result<Option<LogId>, RequestError>) -> Result<PeerResponse, Status> {
+    upto.map(PeerResponse::ReadIndex).map_err(stopped)
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {

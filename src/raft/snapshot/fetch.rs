@@ -14,13 +14,13 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use tonic::{Code, Status, Streaming};
 
-use super::outgoing::SnapshotFiles;
 use super::incoming::IncomingFile;
-use crate::raft::snapshot::incoming::{internal_error, next_message};
+use super::outgoing::SnapshotFiles;
 use super::send::read_chunk;
 use crate::os::blocking_pool::blocking;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
+use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::store::StateMachine;
 use crate::store::StorageError;
 use crate::telemetry::Chain;

@@ -56,7 +56,9 @@ impl IncomingFile {
             return Err(Status::invalid_argument("a chunk of the snapshot is empty"));
         }
         if length > self.length - self.received {
-            return Err(Status::invalid_argument("the snapshot is longer than its announced size"));
+            return Err(Status::invalid_argument(
+                "the snapshot is longer than its announced size",
+            ));
         }
         let file = Arc::clone(&self.file);
         let at = self.received;
@@ -67,7 +69,10 @@ impl IncomingFile {
             }
             Ok::<_, std::io::Error>(())
         });
-        written.await.map_err(internal_error)?.map_err(internal_error)?;
+        written
+            .await
+            .map_err(internal_error)?
+            .map_err(internal_error)?;
         self.received += length;
         Ok(())
     }

@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use crate::fs::durable;
 use crate::os::blocking_pool::{DropInBackground, OPERATORS};
-use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::shared_state::SharedState;
 use crate::sqlite;
 use crate::store::{Applied, StateMachine, StorageError};
 
@@ -26,7 +26,7 @@ pub(crate) struct SnapshotFile {
 /// Makes copies one at a time, because all copies use the same path while they are made.
 pub(crate) struct SnapshotFiles {
     state_machine: Arc<StateMachine>,
-    condition: Arc<ApplyCondition>,
+    shared: Arc<SharedState>,
     path: Arc<Mutex<PathBuf>>,
     /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
     transfers: Arc<()>,
@@ -53,11 +53,11 @@ impl CompactionTurn {
 impl SnapshotFiles {
     pub(crate) fn new(
         state_machine: &Arc<StateMachine>,
-        condition: &Arc<ApplyCondition>,
+        shared: &Arc<SharedState>,
         path: PathBuf,
     ) -> Self {
         Self {
-            condition: Arc::clone(condition),
+            shared: Arc::clone(shared),
             state_machine: Arc::clone(state_machine),
             path: Arc::new(Mutex::new(path)),
             transfers: Arc::default(),
@@ -86,7 +86,7 @@ impl SnapshotFiles {
     }
 
     pub(crate) fn data_dir(&self) -> &Path {
-        self.condition.health.data_dir()
+        self.shared.health.data_dir()
     }
 
     pub(crate) fn is_compacting(&self) -> bool {
@@ -122,7 +122,7 @@ impl SnapshotFiles {
         if self.state_machine.is_migrating() {
             return Err(StorageError::Migrating);
         }
-        let corruption = &self.condition.corruption;
+        let corruption = &self.shared.corruption;
         corruption.ensure_intact()?;
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);

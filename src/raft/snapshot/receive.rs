@@ -32,14 +32,14 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::raft::disk::health::RefusedSnapshot;
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use super::incoming::{IncomingFile, internal_error, next_message};
 use crate::model::entry::Vote;
 use crate::os::blocking_pool::blocking;
-use crate::protocol::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
+use crate::protocol::peer::{SnapshotHead, SnapshotResponse, decode, encode};
+use crate::raft::disk::health::RefusedSnapshot;
 use crate::raft::network::local_node::LocalNode;
 use crate::raft::network::message_checks::implausible;
+use crate::raft::shared_state::SharedState;
 use crate::raft::storage::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
 use crate::sqlite::vfs::arriving_pages::ArrivingPages;
@@ -47,14 +47,12 @@ use crate::store::{self, Applied, StateMachine, StorageError};
 use crate::telemetry::storage_failure::{self, Operation};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
-
-
 /// Receives snapshots.
 pub(crate) struct Receiver {
     raft: Raft,
     local: Arc<LocalNode>,
     state_machine: Arc<StateMachine>,
-    condition: Arc<ApplyCondition>,
+    shared: Arc<SharedState>,
     path: PathBuf,
     partial: Arc<Mutex<Option<Partial>>>,
 }
@@ -77,14 +75,14 @@ impl Receiver {
         raft: Raft,
         local: Arc<LocalNode>,
         state_machine: Arc<StateMachine>,
- condition: Arc<ApplyCondition>,
+        shared: Arc<SharedState>,
         path: PathBuf,
     ) -> Self {
         Self {
             raft,
             local,
             state_machine,
-condition,
+            shared,
             path,
             partial: Arc::default(),
         }
@@ -120,13 +118,18 @@ condition,
         });
         match created.await.map_err(internal_error)? {
             Ok(guard) => {
-                self.condition.health.update(|it| it.refused_snapshot = None);
+                self.shared.health.update(|it| it.refused_snapshot = None);
                 Ok((guard, 0))
             }
             Err(error @ StorageError::NoRoom { .. }) => {
                 let reason = format!("the leader's snapshot does not fit: {error}");
-                let refused = RefusedSnapshot { reason: reason.clone(), at: Instant::now() };
-                self.condition.health.update(|it| it.refused_snapshot = Some(refused));
+                let refused = RefusedSnapshot {
+                    reason: reason.clone(),
+                    at: Instant::now(),
+                };
+                self.shared
+                    .health
+                    .update(|it| it.refused_snapshot = Some(refused));
                 // After this code, the leader offers the same copy again, and makes no new one.
                 Err(Status::aborted(reason))
             }
@@ -146,7 +149,6 @@ condition,
     }
 }
 
-
 /// The receiving end: handles the snapshot stream from node `from`, and returns the responses.
 pub(crate) fn receive(
     receiver: &Arc<Receiver>,
@@ -162,7 +164,7 @@ pub(crate) fn receive(
             let subject = format!("snapshot of {from}");
             if let Some(reason) = receiver.local.refusals.line_for(&subject, status.message()) {
                 tracing::warn!(
-                    target: "aspen::raft::network::snapshot",
+                    target: "aspen::raft::snapshot",
                     MESSAGE_ID = events::SNAPSHOT_FAILED,
                     ASPEN_MEMBER = from,
                     "The snapshot from node {from} was not installed: {reason}"
@@ -186,7 +188,7 @@ async fn receive_and_install(
     let head: SnapshotHead =
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
     if let Some(vote) = check_offer(receiver, from, &head)? {
-        return send_response(responses, SnapshotAnswer::Done(vote)).await;
+        return send_response(responses, SnapshotResponse::Done(vote)).await;
     }
     // openraft cannot be refused later: it would end the node.
     if receiver.state_machine.is_migrating() {
@@ -197,7 +199,7 @@ async fn receive_and_install(
         .try_lock_owned()
         .map_err(busy)?;
     let (mut guard, received) = receiver.open_partial(guard, &head).await?;
-    send_response(responses, SnapshotAnswer::From(received)).await?;
+    send_response(responses, SnapshotResponse::From(received)).await?;
     let Some(partial) = guard.as_mut() else {
         return Err(Status::internal("the file is gone"));
     };
@@ -211,11 +213,13 @@ async fn receive_and_install(
     let installed = install(receiver, from, head, partial).await;
     // The file is no longer needed, whether the installation succeeded or failed.
     receiver.discard_partial(guard).await;
-    send_response(responses, SnapshotAnswer::Done(installed?)).await
+    send_response(responses, SnapshotResponse::Done(installed?)).await
 }
 
-
-async fn send_response(responses: &ResponseSender, response: SnapshotAnswer) -> Result<(), Status> {
+async fn send_response(
+    responses: &ResponseSender,
+    response: SnapshotResponse,
+) -> Result<(), Status> {
     let response = encode(&response).map_err(internal_error)?;
     let gone = |_| Status::cancelled("the sender is gone");
     responses.send(Ok(response.into())).await.map_err(gone)
@@ -285,7 +289,7 @@ async fn install(
         ));
     }
     partial.file.sync().await?;
-let path = receiver.path.clone();
+    let path = receiver.path.clone();
     let offered = Applied {
         last_applied: head.last_applied,
         membership: head.membership,
@@ -319,7 +323,7 @@ let path = receiver.path.clone();
         snapshot: SnapshotData::Received(path),
     };
     tracing::info!(
-        target: "aspen::raft::network::snapshot",
+        target: "aspen::raft::snapshot",
         "Installing a snapshot of {} bytes", partial.file.length
     );
     let began = Instant::now();
@@ -337,7 +341,7 @@ let path = receiver.path.clone();
     counters::SNAPSHOTS_INSTALLED.observe(took);
     let milliseconds = milliseconds(took);
     tracing::info!(
-        target: "aspen::raft::network::snapshot",
+        target: "aspen::raft::snapshot",
         MESSAGE_ID = events::SNAPSHOT_INSTALLED,
         ASPEN_MEMBER = from,
         ASPEN_BYTES = partial.file.length,

@@ -16,13 +16,13 @@ use tonic::{Code, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::outgoing::SnapshotFile;
-use crate::raft::snapshot::incoming::STALL_TIME;
 use crate::model::entry::Vote;
 use crate::os::blocking_pool::{DropInBackground, blocking};
-use crate::protocol::peer::{SnapshotAnswer, SnapshotHead, decode};
+use crate::protocol::peer::{SnapshotHead, SnapshotResponse, decode};
 use crate::raft::network::grpc;
 use crate::raft::network::peer_connections::{Link, Peers};
 use crate::raft::network::peer_error::{PeerError, encode_for};
+use crate::raft::snapshot::incoming::STALL_TIME;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// The maximum number of bytes of the snapshot in one message.
@@ -113,7 +113,7 @@ pub(crate) async fn send(
         digest,
     };
     tracing::info!(
-        target: "aspen::raft::network::snapshot::send",
+        target: "aspen::raft::snapshot",
         "Sending a snapshot of {bytes} bytes to node {id}"
     );
     let began = Instant::now();
@@ -140,13 +140,13 @@ pub(crate) async fn send(
             Err(error) => {
                 let reached = progress.reached;
                 tracing::debug!(
-                    target: "aspen::raft::network::snapshot::send",
+                    target: "aspen::raft::snapshot",
                     "The snapshot for node {id} stopped at byte {reached}: {}",
                     Chain(&error)
                 );
                 if !progress.retry_after_failure() {
                     tracing::warn!(
-                        target: "aspen::raft::network::snapshot::send",
+                        target: "aspen::raft::snapshot",
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
                         "Sending a snapshot to node {id} failed at byte {reached} of {bytes}: {}",
@@ -177,7 +177,7 @@ fn report_sent(id: u64, bytes: u64, took: Duration) {
     counters::SNAPSHOTS_SENT.observe(took);
     let milliseconds = milliseconds(took);
     tracing::info!(
-        target: "aspen::raft::network::snapshot::send",
+        target: "aspen::raft::snapshot",
         MESSAGE_ID = events::SNAPSHOT_SENT,
         ASPEN_MEMBER = id,
         ASPEN_BYTES = bytes,
@@ -211,8 +211,8 @@ async fn offer_and_send(
     let broken = |_| link.lost(stream_ended());
     sender.send(offer).await.map_err(broken)?;
     let mut offset = match next_response(link, &mut responses, STALL_TIME).await? {
-        SnapshotAnswer::From(offset) => offset,
-        SnapshotAnswer::Done(vote) => return Ok(vote),
+        SnapshotResponse::From(offset) => offset,
+        SnapshotResponse::Done(vote) => return Ok(vote),
     };
     progress.resume_at(offset);
     while offset < head.bytes {
@@ -240,7 +240,7 @@ async fn offer_and_send(
     }
     drop(sender);
     match next_response(link, &mut responses, INSTALL_TIME).await? {
-        SnapshotAnswer::Done(vote) => Ok(vote),
+        SnapshotResponse::Done(vote) => Ok(vote),
         other => Err(link.invalid_response(&format!("{other:?}"))),
     }
 }
@@ -249,7 +249,7 @@ async fn next_response(
     link: &Link,
     responses: &mut Streaming<Bytes>,
     time_limit: Duration,
-) -> Result<SnapshotAnswer, PeerError> {
+) -> Result<SnapshotResponse, PeerError> {
     let response = timeout(time_limit, responses.message()).await;
     let response = response.map_err(|_| link.timeout())?;
     let response = response.map_err(|status| link.lost(status))?;

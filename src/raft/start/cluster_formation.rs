@@ -19,12 +19,12 @@ use crate::fs::durable;
 use crate::migration::detect::messages::ids;
 use crate::model::entry::{Entry, Payload};
 use crate::model::raft_metadata::{LogId, Membership, NodeAddress};
-use crate::protocol::peer::{Answer, Call};
-use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::network::{CONNECT_TIME, Peers};
 use crate::raft::options::Options;
 use crate::raft::run_state::RunState;
+use crate::raft::shared_state::SharedState;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::Raft;
@@ -88,7 +88,7 @@ pub(crate) fn initial_membership(members: &BTreeMap<u64, String>) -> Membership 
 pub(crate) struct Formation {
     pub(crate) raft: Raft,
     pub(crate) peers: Peers,
-    pub(crate) condition: Arc<ApplyCondition>,
+    pub(crate) shared: Arc<SharedState>,
 }
 
 impl Formation {
@@ -112,12 +112,12 @@ impl Formation {
     /// of them belongs to another cluster at the first contact, the task fences this node instead.
     pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
-        let condition = Arc::clone(&self.condition);
+        let shared = Arc::clone(&self.shared);
         // The other initial members compare these addresses with the addresses that they know.
         peers.local().cluster.set_members(Some(0), members.clone());
-        condition.run.forming_cluster.store(true, Ordering::Relaxed);
+        shared.run.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
-            let run = &condition.run;
+            let run = &shared.run;
             let stands = match peers.handshake_with_initial_members(&members).await {
                 Some(reason) => {
                     peers.local().cluster.fence(&reason);
@@ -171,7 +171,7 @@ async fn until_all_are_empty(
         let mut with_data = Vec::new();
         for (id, answer) in join_all(asked).await {
             match answer {
-                Ok(Answer::Condition(condition)) => with_data.extend(condition.applied.map(|_| id)),
+                Ok(PeerResponse::Condition(shared)) => with_data.extend(shared.applied.map(|_| id)),
                 _ => silent.push(id),
             }
         }
@@ -187,7 +187,7 @@ async fn until_all_are_empty(
             ),
         };
         if run.formation_wait.lock().replace(wait.clone()).as_ref() != Some(&wait) {
-            tracing::info!(target: "aspen::raft::cluster_formation", "{wait}");
+            tracing::info!(target: "aspen::raft::start", "{wait}");
         }
         tokio::time::sleep(ASK_INTERVAL).await;
     }
@@ -208,7 +208,7 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
         return;
     }
     tracing::warn!(
-        target: "aspen::raft::cluster_formation",
+        target: "aspen::raft::start",
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = own,
         "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If the \
@@ -225,7 +225,7 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
 /// mistake.
 pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(
-        target: "aspen::raft::cluster_formation",
+        target: "aspen::raft::start",
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = other,
         "Node {other} belongs to another cluster than node {own}, which was founded on restored \

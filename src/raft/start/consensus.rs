@@ -25,6 +25,7 @@ use crate::protocol::advice::NEEDS_NEW_ID;
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::identity::cluster_id;
 use crate::raft::identity::records::{self, NodeIdentity};
+use crate::raft::identity::recovery_record::{self, RecoveryRecord};
 use crate::raft::network::factory::Network;
 use crate::raft::network::{self, LocalNode, Peers};
 use crate::raft::options::Options;
@@ -35,7 +36,6 @@ use crate::raft::storage::state_machine::{Raft, RaftAdapter};
 use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use crate::raft::types::to_membership;
 use crate::raft_log::Log;
-use crate::raft::identity::recovery_record::{self, RecoveryRecord};
 use crate::store::{Applied, Range, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
 
@@ -176,7 +176,7 @@ fn differs(
 
 fn warn_of_missing_log(path: &Path, position: LogId) {
     tracing::warn!(
-        target: "aspen::raft::start_consensus",
+        target: "aspen::raft::start",
         MESSAGE_ID = events::RAFT_LOG_MISSING,
         ASPEN_PATH = %path.display(),
         ASPEN_LAST_APPLIED = position.index,
@@ -308,7 +308,7 @@ pub(crate) struct Startup {
 impl Startup {
     /// Starts consensus, and forms or finds the cluster. Fails if the disk is full.
     pub(crate) async fn run_unless_disk_full(self, gate: &WriteGate) -> Result<Raft, StartError> {
-        let (log, condition) = (self.opened.log.clone(), Arc::clone(&self.adapter.condition));
+        let (log, shared) = (self.opened.log.clone(), Arc::clone(&self.adapter.shared));
         // Start in a separate task: the replay of entries can block its task, and this task must
         // still notice a full disk.
         let mut starting = tokio::spawn(self.run());
@@ -320,7 +320,7 @@ impl Startup {
             }
             // No client is served yet, so the node has no reason to wait for space.
             reason = gate.until_exhausted() => {
-                condition.stop();
+                shared.stop();
                 starting.abort();
                 Err(StartError::Full(reason))
             }
@@ -350,21 +350,21 @@ impl Startup {
             // After a jump, or a snapshot whose purge a crash has prevented. openraft purges.
             floor.raise(applied.last_applied);
         }
-        let condition = Arc::clone(&adapter.condition);
+        let shared = Arc::clone(&adapter.shared);
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
             .map_err(StartError::raft)?;
-        condition.run.started.store(true, Ordering::Relaxed);
+        shared.run.started.store(true, Ordering::Relaxed);
         let forming = Formation {
             raft: raft.clone(),
             peers,
-            condition,
+            shared,
         };
         let knows_members = establish_identity(&opened, &self.path, formed, &options, &forming);
         let alone_with = opened.alone.then_some(&opened.log);
         let is_only_voter = knows_members.await?
-            && lead_if_only_voter(&raft, options.id, alone_with, &forming.condition).await?;
+            && lead_if_only_voter(&raft, options.id, alone_with, &forming.shared).await?;
         // Every start checks this, not only the first one. The first start may have been killed, or
         // may have found the disk full, before it wrote the cluster's id.
         if is_only_voter && opened.is_unwritten {
@@ -436,7 +436,7 @@ async fn establish_identity(
         Some(members) => members,
         None if has_no_history(log) => {
             tracing::info!(
-                target: "aspen::raft::start_consensus",
+                target: "aspen::raft::start",
                 "Waiting to be added to a cluster: run `aspenctl members add {} HOST:PORT` on a \
                  member. HOST:PORT is this node's cluster.peer_listen, as the members reach it. \
                  {NEEDS_NEW_ID}",

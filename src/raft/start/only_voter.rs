@@ -12,7 +12,7 @@ use openraft::{LogIdOptionExt as _, ServerState};
 
 use crate::model::entry::Payload;
 use crate::os::blocking_pool::blocking;
-use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::shared_state::SharedState;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft_log::{Log, LogError};
@@ -37,7 +37,7 @@ pub(super) async fn lead_if_only_voter(
     raft: &Raft,
     id: u64,
     alone_with: Option<&Log>,
-    condition: &ApplyCondition,
+    shared: &SharedState,
 ) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
     let voters = loop {
@@ -55,14 +55,14 @@ pub(super) async fn lead_if_only_voter(
     if let Some(log) = alone_with.cloned() {
         let entries = blocking(move || resume_entries(&log)).await;
         let entries = entries.map_err(StartError::raft)??;
-        condition.run.resume_entries.get_or_init(|| entries);
+        shared.run.resume_entries.get_or_init(|| entries);
     }
     let elected = raft.trigger().elect(false).await;
     elected.map_err(StartError::raft)?;
     let locked_at_resume_entry = async {
-        let index = condition.run.resume_index()?;
+        let index = shared.run.resume_index()?;
         until_leading(raft, Some(index)).await.ok()?;
-        condition.health.until(|it| it.lock.clone()).await;
+        shared.health.until(|it| it.lock.clone()).await;
         Some(())
     };
     tokio::select! {

@@ -107,7 +107,7 @@ struct Purger {
 impl Purger {
     async fn run(mut self) {
         let mut changes = self.context.raft.data_metrics();
-        let corruption = Arc::clone(&self.context.condition.corruption);
+        let corruption = Arc::clone(&self.context.shared.corruption);
         let purging = Arc::clone(&self.snapshots.purging);
         loop {
             sleep(BUSY_INTERVAL).await;
@@ -137,7 +137,7 @@ impl Purger {
         let applied = context.state_machine.applied().last_applied;
         if let Some(index) = context.log.corrupt_up_to()
             && applied.is_some_and(|last| last.index >= index)
-            && context.condition.corruption.now().is_none()
+            && context.shared.corruption.now().is_none()
         {
             let purge = purge_up_to(&context.raft, &context.floor, index);
             let _ = timeout(PURGE_TIMEOUT, purge).await;
@@ -161,11 +161,11 @@ impl Purger {
         if raise_floor(raft, &self.context.floor, upto).await.is_err() {
             return;
         }
-        tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
+        tracing::debug!(target: "aspen::raft::storage", "Purging the Raft log up to {upto}");
         let _ = raft.trigger().purge_log(upto).await;
         if needed.is_some_and(|first| first <= upto) {
             tracing::warn!(
-                target: "aspen::raft::log_compaction",
+                target: "aspen::raft::storage",
                 MESSAGE_ID = events::REPAIR_SOURCE_LOST,
                 "The disk has no room for all entries of the Raft log since the last backup. The data is \
                  intact, but a repair would not be possible. {}",
@@ -200,7 +200,7 @@ impl Purger {
         // Without a backup, a repair needs every entry. A lower setting opts out of that.
         let whole_log = (self.keep >= DEFAULT_LOG_KEEP).then_some(0);
         let kept = self.backups.last().map(after).or(whole_log);
-        let is_alone = self.context.condition.corruption.is_alone();
+        let is_alone = self.context.shared.corruption.is_alone();
         let begin = first_entry(&self.context.log);
         let candidates = kept.into_iter().chain(self.backups.last_made().map(after));
         candidates.filter(move |first| is_alone && *first >= begin)

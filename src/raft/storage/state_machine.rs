@@ -11,7 +11,7 @@
 //! the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
-//! lock; see `apply_blocked`. Reads go on meanwhile.
+//! lock; see `shared_state`. Reads go on meanwhile.
 //!
 //! If corruption keeps an entry from being applied, it and all later ones are skipped, so that the node
 //! still votes and stores entries. A repair then applies them from the log.
@@ -37,8 +37,8 @@ use crate::model::entry::{Entry, Outcome, Payload};
 use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::os::panics::assert_invariant;
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::records;
+use crate::raft::shared_state::SharedState;
 use crate::raft::ttl::timers::ExpiryTimers;
 use crate::raft::types::{
     RaftLeaderId, RaftMembership, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry,
@@ -76,19 +76,19 @@ pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, RaftMembership, SnapshotDa
 
 /// The last entry that openraft has given to the state machine, applied or skipped. Whoever changes
 /// the state machine holds the lock.
-pub(crate) type Offered = Arc<Mutex<Option<LogId>>>;
+pub(crate) type LastGiven = Arc<Mutex<Option<LogId>>>;
 
 /// The state machine as openraft sees it.
 pub(crate) struct RaftAdapter {
     pub(crate) state_machine: Arc<StateMachine>,
-    pub(crate) condition: Arc<ApplyCondition>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) log: Log,
     /// How far `log` is durable.
     pub(crate) durable: watch::Receiver<Durable>,
     pub(crate) floor: PurgeFloor,
     pub(crate) history: Arc<WatchHistory>,
     pub(crate) timers: Arc<ExpiryTimers>,
-    pub(crate) offered: Offered,
+    pub(crate) last_given: LastGiven,
     /// Those of skipped entries. openraft takes one that is dropped for its own end.
     pub(crate) unanswered: Vec<ApplyResponder<Types>>,
     /// Applies entries.
@@ -103,10 +103,10 @@ impl RaftAdapter {
     /// Runs `work` where blocking is allowed.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&StateMachine, &ApplyCondition) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&StateMachine, &SharedState) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
-        blocking(move || work(machine.as_ref(), &condition))
+        let (machine, shared) = (Arc::clone(&self.state_machine), Arc::clone(&self.shared));
+        blocking(move || work(machine.as_ref(), &shared))
             .await
             .map_err(io::Error::other)?
     }
@@ -120,7 +120,7 @@ impl RaftAdapter {
             let failed = match &waited {
                 Ok(Ok(next)) => next.is_none(),
                 Ok(Err(_)) => true,
-                Err(_) => self.condition.run.stopping.load(Ordering::Relaxed),
+                Err(_) => self.shared.run.stopping.load(Ordering::Relaxed),
             };
             match (failed, waited) {
                 (true, _) => return Err(io::Error::other("the log takes no more entries")),
@@ -135,8 +135,8 @@ impl RaftAdapter {
         let applied = self.state_machine.applied().last_applied;
         self.history.restart(applied.map_or(0, |last| last.index));
         let timers = Arc::clone(&self.timers);
-        self.blocking(move |machine, condition| {
-            let expiries = condition.unless_corrupt(|| machine.expiries())?;
+        self.blocking(move |machine, shared| {
+            let expiries = shared.unless_corrupt(|| machine.expiries())?;
             timers.restart(expiries.unwrap_or_default());
             Ok(())
         })
@@ -147,12 +147,12 @@ impl RaftAdapter {
     /// that, but could need 512 MiB of memory: it reads 64 entries at once, each of up to 8 MiB.
     pub(crate) async fn replay(&mut self) -> io::Result<()> {
         self.restart_history_and_timers().await?;
-        *self.offered.lock().await = self.state_machine.applied().last_applied;
+        *self.last_given.lock().await = self.state_machine.applied().last_applied;
         let end = self.log.committed().map_or(0, |last| last.index + 1);
         loop {
             let applied = self.state_machine.applied();
             let next = applied.last_applied.map_or(0, |last| last.index + 1);
-            if next >= end || self.condition.corruption.is_behind() {
+            if next >= end || self.shared.corruption.is_behind() {
                 return Ok(());
             }
             let batch_end = end.min(next + MAX_BATCH_ENTRIES as u64);
@@ -190,15 +190,15 @@ impl RaftAdapter {
     /// same rows had come. A crash leaves it durable at either place.
     pub(crate) async fn skip_to(&mut self, position: LogId) -> io::Result<()> {
         let log = self.log.clone();
-        self.blocking(move |machine, condition| {
+        self.blocking(move |machine, shared| {
             records::record_installing(&log, position).map_err(io::Error::other)?;
             let blank = [Entry {
                 log_id: position,
                 payload: Payload::Blank,
             }];
-            condition.retry_while_blocked(|| machine.apply_entries(&blank))?;
+            shared.retry_while_blocked(|| machine.apply_entries(&blank))?;
             machine.finish_apply();
-            condition.retry_while_blocked(|| machine.persist())
+            shared.retry_while_blocked(|| machine.persist())
         })
         .await?;
         if self.state_machine.relies_on_log() {
@@ -206,7 +206,7 @@ impl RaftAdapter {
             self.install_snapshot(&meta(&self.state_machine.applied())?, itself)
                 .await?;
         }
-        *self.offered.lock().await = Some(position);
+        *self.last_given.lock().await = Some(position);
         self.history.restart(position.index);
         Ok(())
     }
@@ -241,16 +241,16 @@ impl RaftAdapter {
         if let Some(last) = entries.last() {
             self.wait_until_durable(last.log_id.index).await?;
         }
-        let mut offered = self.offered.lock().await;
-        *offered = entries.last().map(|last| last.log_id).or(*offered);
-        if self.condition.corruption.is_behind() {
+        let mut last_given = self.last_given.lock().await;
+        *last_given = entries.last().map(|last| last.log_id).or(*last_given);
+        if self.shared.corruption.is_behind() {
             return Ok(None);
         }
         let pause = self.state_machine.pause();
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
+        let (machine, shared) = (Arc::clone(&self.state_machine), Arc::clone(&self.shared));
         let machine_to_finish = Arc::clone(&machine);
         let durable = *self.durable.borrow();
         assert_invariant(
@@ -258,11 +258,11 @@ impl RaftAdapter {
             "the state machine never gets ahead of the durable log",
         );
         // From here on, only the disk, a lock or the worker thread can delay the entries.
-        let _under_way = condition.applying.begin();
+        let _under_way = shared.applying.begin();
         let applying = self.worker.run(
             move || {
                 (
-                    condition.unless_corrupt(|| machine.apply_entries(&entries)),
+                    shared.unless_corrupt(|| machine.apply_entries(&entries)),
                     entries,
                 )
             },
@@ -273,13 +273,13 @@ impl RaftAdapter {
             Ok(effects) => effects,
             Err(cause) => {
                 let applied = self.state_machine.applied().last_applied;
-                self.condition.corruption.stop_applying(applied, cause);
+                self.shared.corruption.stop_applying(applied, cause);
                 return Ok(None);
             }
         };
         assert_invariant(effects.len() == entries.len(), "each entry has one effect");
         assert_invariant(
-            self.state_machine.applied().last_applied == *offered,
+            self.state_machine.applied().last_applied == *last_given,
             "a read sees each write before its client or a watcher hears of it",
         );
         self.publish(entries, &effects);
@@ -367,7 +367,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             state_machine: Arc::clone(&self.state_machine),
-            condition: Arc::clone(&self.condition),
+            shared: Arc::clone(&self.shared),
             floor: self.floor.clone(),
         }
     }
@@ -381,15 +381,15 @@ impl RaftStateMachine<Types> for RaftAdapter {
     ) -> io::Result<()> {
         let (copy, log, floor) = (self.copy.clone(), self.log.clone(), self.floor.clone());
         let position = meta.last_log_id.as_ref().map(to_log_id);
-        let mut offered = self.offered.lock().await;
-        *offered = position;
-        self.blocking(move |machine, condition| {
+        let mut last_given = self.last_given.lock().await;
+        *last_given = position;
+        self.blocking(move |machine, shared| {
             let file = match data {
                 SnapshotData::Received(file) => file,
                 SnapshotData::Live(other) => {
                     drop(crate::fs::durable::create_new(&copy).map_err(io::Error::other)?);
-                    condition.retry_while_blocked(|| other.write_snapshot(&copy))?;
-                    condition.retry_while_blocked(|| verify_snapshot(&copy))?;
+                    shared.retry_while_blocked(|| other.write_snapshot(&copy))?;
+                    shared.retry_while_blocked(|| verify_snapshot(&copy))?;
                     copy
                 }
             };
@@ -399,10 +399,10 @@ impl RaftStateMachine<Types> for RaftAdapter {
                 records::record_installing(&log, position).map_err(io::Error::other)?;
             }
             let install = || machine.install_verified_snapshot(&file);
-            let installed = condition.retry_while_blocked(install)?;
+            let installed = shared.retry_while_blocked(install)?;
             floor.raise(installed.last_applied);
-            condition.corruption.set_behind(false);
-            condition
+            shared.corruption.set_behind(false);
+            shared
                 .corruption
                 .clear("the leader's snapshot has replaced it");
             Ok(())
@@ -416,7 +416,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         // the result. So these calls first make the applied entries durable. Later, openraft calls
         // this only to send a snapshot to a member. Those calls skip the sync: they run between two
         // batches of entries, so a slow sync would delay writes.
-        let meta = match self.condition.run.started.load(Ordering::Relaxed) {
+        let meta = match self.shared.run.started.load(Ordering::Relaxed) {
             false => self.get_snapshot_builder().await.persist().await?,
             true => meta_if_applied(&self.state_machine.applied())?,
         };
@@ -428,7 +428,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
 #[derive(Clone)]
 pub(crate) struct Builder {
     state_machine: Arc<StateMachine>,
-    condition: Arc<ApplyCondition>,
+    shared: Arc<SharedState>,
     floor: PurgeFloor,
 }
 
@@ -440,8 +440,7 @@ impl Builder {
             // Read this first, so that `persist` covers it.
             let applied = self.state_machine.applied();
             let persist = || self.state_machine.persist();
-            self.floor
-                .raise(self.condition.retry_while_blocked(persist)?);
+            self.floor.raise(self.shared.retry_while_blocked(persist)?);
             meta_if_applied(&applied)
         });
         persisting.await.map_err(io::Error::other)?

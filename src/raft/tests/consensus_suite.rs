@@ -13,8 +13,8 @@ use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
 use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, in_a_test};
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::disk::health::{HealthChannel, LockReport};
+use crate::raft::shared_state::SharedState;
 use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::RaftAdapter;
 use crate::raft::types::Types;
@@ -42,7 +42,7 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
             unanswered: Vec::new(),
             barrier: Arc::default(),
             state_machine,
-            condition: Arc::new(ApplyCondition::new(HealthChannel::new(
+            condition: Arc::new(SharedState::new(HealthChannel::new(
                 LockReport::default(),
                 dir.path(),
             ))),

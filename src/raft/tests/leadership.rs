@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
 use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Answer, Call};
+use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::CommandError;
 use crate::raft::types::from_log_id;
 
@@ -371,7 +371,7 @@ async fn a_restarted_voter_honours_its_vote_lease() {
     for call in [Call::PreVote(candidacy), Call::Vote(candidacy)] {
         let response = send_call(&candidate, voter, &call).await.unwrap();
         assert!(
-            matches!(response, Answer::Voted { granted: false, vote, .. } if vote.term < TERM),
+            matches!(response, PeerResponse::Voted { granted: false, vote, .. } if vote.term < TERM),
             "{response:?}"
         );
     }

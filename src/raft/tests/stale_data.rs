@@ -313,7 +313,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
     };
     let address = &cluster.addresses[&3];
     let bootstrapped = in_a_test(|| {
-        crate::recovery::new_cluster::found_cluster(
+        crate::recovery::new_cluster::bootstrap_cluster(
             &log,
             None,
             3,

@@ -9,7 +9,7 @@ use crate::model::entry::{Idempotent, Plain, Vote};
 use crate::model::limits::MAX_KEY_BYTES;
 use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::in_a_test;
-use crate::protocol::peer::{Answer, Call, Candidacy, Purpose};
+use crate::protocol::peer::{Call, Candidacy, PeerResponse, Purpose};
 
 /// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
@@ -22,7 +22,11 @@ pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &st
     Peers::new(Arc::new(local), cluster.addresses.clone())
 }
 
-pub(super) async fn send_call(peers: &Peers, to: u64, call: &Call) -> Result<Answer, PeerError> {
+pub(super) async fn send_call(
+    peers: &Peers,
+    to: u64,
+    call: &Call,
+) -> Result<PeerResponse, PeerError> {
     let link = peers.link(to, "", TIMEOUT).await?;
     link.call(call, TIMEOUT).await
 }
@@ -298,7 +302,10 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     assert_eq!(cluster.node(leader).status().last_applied, before);
     let [taken, _] = write("a key");
     let response = send_call(&member, leader, &Call::Write(vec![taken])).await;
-    assert!(matches!(response, Ok(Answer::Written(_))), "{response:?}");
+    assert!(
+        matches!(response, Ok(PeerResponse::Written(_))),
+        "{response:?}"
+    );
 }
 
 /// If a node adopted the largest term, no later election would be possible.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::model::entry::Request;
 use crate::raft::Consistency;
 use crate::raft::liveness::leadership_transfer::is_established_leader;
-use crate::raft::router::LeaderClient;
+use crate::raft::router::Router;
 
 /// Keys that become due within this time share an entry.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -25,7 +25,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// soon after each start.
 const SAVE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
+pub(crate) fn start(leader: &Router) -> AbortHandle {
     let leader = leader.clone();
     let task = tokio::spawn(async move {
         let mut next_save = (Instant::now(), SAVE_INTERVALS.0);
@@ -42,7 +42,7 @@ pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
 }
 
 /// Never returns.
-async fn run_clock(leader: &LeaderClient, (save_at, interval): &mut (Instant, Duration)) {
+async fn run_clock(leader: &Router, (save_at, interval): &mut (Instant, Duration)) {
     let (gate, timers) = (&leader.context.gate, &leader.context.timers);
     loop {
         let has_majority = match leader.confirmation(Consistency::Lease) {
@@ -69,7 +69,7 @@ async fn run_clock(leader: &LeaderClient, (save_at, interval): &mut (Instant, Du
 }
 
 /// Returns when there are no timers.
-async fn expire_all(leader: &LeaderClient) {
+async fn expire_all(leader: &Router) {
     let (raft, timers) = (&leader.context.raft, &leader.context.timers);
     let mut entry_keys = MAX_KEYS;
     while timers.count() > 0 {
@@ -90,7 +90,7 @@ async fn expire_all(leader: &LeaderClient) {
     }
 }
 
-async fn expire(leader: &LeaderClient, keys: &[(String, u64)]) -> bool {
+async fn expire(leader: &Router, keys: &[(String, u64)]) -> bool {
     let request = Request::Expire {
         keys: keys.to_vec(),
     };

@@ -25,7 +25,7 @@ macro_rules! functions {
             $redb::TableDefinition::new($crate::redb::tables::RAFT_META);
 
         /// Runs `work`, and adds `operation` and `path` to its redb error. A copy that redb finds corrupt
-        /// is [`TargetError::Damaged`].
+        /// is [`TargetError::Corrupt`].
         pub(crate) fn with_context<T>(
             operation: &'static str,
             path: &Path,

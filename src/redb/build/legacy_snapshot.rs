@@ -70,7 +70,6 @@ impl Encoder {
     }
 }
 
-
 /// The digest of the pairs in `snapshot`; `None` if it is malformed, or disagrees with `records`.
 pub(crate) fn digest(snapshot: &[u8], records: &Records) -> Option<RowsDigest> {
     let rest = snapshot.strip_prefix(header(records).as_slice())?;

@@ -102,7 +102,7 @@ fn any_flipped_bit_of_the_current_slot_is_noticed() {
         corrupt.bytes[SLOT_OFFSETS[0] + bit / 8] ^= 1 << (bit % 8);
         let error = corrupt.commit().unwrap_err();
         assert!(
-            matches!(error, HeaderError::SlotDamaged(0)),
+            matches!(error, HeaderError::SlotCorrupt(0)),
             "bit {bit}: {error}"
         );
     }

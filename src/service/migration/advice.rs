@@ -1,7 +1,7 @@
 //! The advice of an error that ends a node or a live migration. While that is unfinished, the usual
 //! advice may lose the writes since it began, or leave the node down.
 
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::{Backend, MigrationMode};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -22,7 +22,7 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
         }
         NodeError::Storage(full) if full.is_full() => format!(
             "{text}; {}, or restart the node, which finishes the migration in less space",
-            full.exhausted().cure()
+            full.exhausted().remedy()
         ),
         _ if error.message_id() == events::SOURCE_DAMAGED => {
             format!(
@@ -38,7 +38,7 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
 pub(in crate::service) fn for_ended_node(
     error: &NodeError,
     dir: &DataDir,
-    settings: &Sections,
+    settings: &Settings,
 ) -> String {
     let text = match error {
         NodeError::Migration(error) => corruption::explain(error),
@@ -64,7 +64,7 @@ pub(in crate::service) fn for_ended_node(
     }
 }
 
-fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Sections) -> String {
+fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Settings) -> String {
     if let StorageError::Open(OpenError::Sqlite { path, .. }) = error
         && error.is_full()
     {
@@ -73,7 +73,7 @@ fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Section
         return format!(
             "Failed to open SQLite database {}: {shortage}. No data is lost; {}, and start the node again",
             path.display(),
-            shortage.cure()
+            shortage.remedy()
         );
     }
     let finding = Chain(error).to_string();

@@ -17,7 +17,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::advice;
-use crate::redb::check::CommitChoice;
 use super::reporter::Reporter;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -29,6 +28,7 @@ use crate::os::blocking_pool::blocking;
 use crate::os::{panics, threads};
 use crate::protocol::api::responses::LiveMigration;
 use crate::raft::Node;
+use crate::redb::check::CommitChoice;
 use crate::service::error::NodeError;
 use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
@@ -65,8 +65,8 @@ impl Lifecycle {
             configuration: Arc::clone(&self.configuration),
             locked: Arc::clone(locked),
             node: node.clone(),
-state_machine: Arc::clone(&storage.state_machine),
-source_commit,
+            state_machine: Arc::clone(&storage.state_machine),
+            source_commit,
             app_state: self.app_state.clone(),
             stop: Arc::clone(&self.stop),
         };
@@ -99,8 +99,8 @@ struct LiveWorker {
     locked: Arc<LockedDir>,
     node: Node,
     state_machine: Arc<StateMachine>,
-/// The commit of the source that is served, and so must be copied.
-source_commit: CommitChoice,
+    /// The commit of the source that is served, and so must be copied.
+    source_commit: CommitChoice,
     app_state: AppState,
     stop: Arc<AtomicBool>,
     /// Dropped last, since that tells a stop that the other handles are released.

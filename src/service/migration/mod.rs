@@ -27,7 +27,7 @@ use crate::http::EmptyStart;
 use crate::migration::detect::plan::{InitialState, StartPlan};
 use crate::migration::detect::request::PlanCaller;
 use crate::migration::executor::Executor;
-use crate::migration::live::Begun;
+use crate::migration::live::StorageToOpen;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, detect};
 use crate::os::threads;
@@ -43,7 +43,7 @@ pub(super) struct MigrationTask<'a> {
 
 /// Data files that storage may open, and what the plan has decided about the node.
 pub(super) struct ReadyToOpen {
-    pub(super) to_open: Begun,
+    pub(super) to_open: StorageToOpen,
     pub(super) waits_for_leader: bool,
     /// Set if the node starts empty although data was found elsewhere.
     empty_start: Option<EmptyStart>,
@@ -88,8 +88,8 @@ impl MigrationTask<'_> {
 
         log_initial_state(&plan.initial_state, dir.path(), may_start_empty);
         let migrates = match &to_open {
-            Begun::Prepared(prepared) => prepared.migrated_now,
-            Begun::Live(_) => true,
+            StorageToOpen::Prepared(prepared) => prepared.migrated_now,
+            StorageToOpen::Live(_) => true,
         };
         if migrates
             && options.config_file.is_none()
@@ -168,7 +168,7 @@ impl Lifecycle {
                 if let Some(start) = files.empty_start.take() {
                     self.app_state.set_empty_start(start);
                 }
-                if let Begun::Prepared(prepared) = &files.to_open {
+                if let StorageToOpen::Prepared(prepared) = &files.to_open {
                     reporter.completed(prepared);
                 }
                 // A stop that came too late to stop the migration still stops the node.

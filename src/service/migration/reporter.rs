@@ -15,7 +15,7 @@ use crate::migration::Prepared;
 use crate::migration::convert::backup;
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::service::progress::{PhaseWork, ProgressSinks, StartProgress, StartStage};
 use crate::telemetry::{events, milliseconds};
 
@@ -96,11 +96,11 @@ impl Reporter {
         );
     }
 
-    fn began_migrating(&self, to: Kind) {
+    fn began_migrating(&self, to: FileKind) {
         let redb = self.dir.redb();
         let bytes = durable::metadata(&redb).map_or(0, |metadata| metadata.len());
         let (verb, target, goal) = match to {
-            Kind::Redb => (
+            FileKind::Redb => (
                 "Converting",
                 self.dir.redb(),
                 " to the current format of redb",
@@ -116,7 +116,7 @@ impl Reporter {
             "{verb} {} ({}){goal}", redb.display(), DecimalBytes(bytes)
         );
         let mut progress = self.progress.lock();
-        progress.stays_in_redb = to == Kind::Redb;
+        progress.stays_in_redb = to == FileKind::Redb;
         progress.redb_bytes = bytes;
         progress.files.push(kept_file(&redb, bytes));
         self.report(&mut progress);
@@ -192,8 +192,8 @@ impl Reporter {
 impl Observer for Reporter {
     fn event(&self, event: &MigrationEvent<'_>) {
         match event {
-            MigrationEvent::Decided(Decision::Migrate) => self.began_migrating(Kind::Sqlite),
-            MigrationEvent::Decided(Decision::UpgradeRedb) => self.began_migrating(Kind::Redb),
+            MigrationEvent::Decided(Decision::Migrate) => self.began_migrating(FileKind::Sqlite),
+            MigrationEvent::Decided(Decision::UpgradeRedb) => self.began_migrating(FileKind::Redb),
             MigrationEvent::LogFound { bytes } => self.found_log(*bytes),
             MigrationEvent::Finished(phase) => {
                 let mut progress = self.progress.lock();

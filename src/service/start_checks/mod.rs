@@ -115,4 +115,3 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
         None => error,
     }
 }
-

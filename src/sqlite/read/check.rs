@@ -24,10 +24,10 @@ use std::panic::resume_unwind;
 use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
-use crate::rows::sink::StopScan;
 use crate::model::checksum::RowSum;
 use crate::os::system_resources::memory;
 use crate::os::threads;
+use crate::rows::sink::StopScan;
 use crate::sqlite::tree_check::first_defect;
 use crate::sqlite::vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::sqlite::{KV, SEARCH_INDEX};

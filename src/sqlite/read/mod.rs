@@ -28,10 +28,10 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::tree_check::TreeCheck;
 use super::vfs::{vfs, vfs_without_locks};
 use super::{OpenError, schema, wal_matches_database};
-use crate::rows::sink::{IdempotentSink, RowSink, StopScan};
 use crate::fs::{durable, names, shell_quote};
 use crate::model::expiry::Expiries;
 use crate::os::exit::Exit;
+use crate::rows::sink::{IdempotentSink, RowSink, StopScan};
 use crate::sqlite;
 
 /// How every source is opened.

@@ -9,13 +9,13 @@ use std::io;
 use std::path::Path;
 
 use super::{SqliteError, SqliteReader};
-use crate::rows::sink::{RowSink, StopScan};
 use crate::fs::durable;
 use crate::os::system_resources::memory;
-use crate::rows::read_error::LONGEST_LEAF_BYTES;
-use crate::rows::order_hash::OrderHash;
 use crate::rows::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
+use crate::rows::order_hash::OrderHash;
+use crate::rows::read_error::LONGEST_LEAF_BYTES;
 use crate::rows::read_error::Unsortable;
+use crate::rows::sink::{RowSink, StopScan};
 use crate::sqlite::vfs::with_large_reads;
 
 /// How many rows are sampled to estimate whether a table is in key order.

@@ -9,9 +9,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::layout::{FileLayout, KV_INDEX};
+use crate::model::checksum::RowSum;
 use crate::rows::salvaged::LostKeys;
 use crate::rows::sink::{RowSink, StopScan};
-use crate::model::checksum::RowSum;
 use crate::sqlite::KV;
 use crate::sqlite::pages::PageNumber;
 use crate::sqlite::trees::{Column, TreeRow};

@@ -36,7 +36,7 @@ thread_local! {
 ///
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
-pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
     with_large_scan(ScanRole::default(), work)
 }
 

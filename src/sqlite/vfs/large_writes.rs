@@ -39,7 +39,9 @@ thread_local! {
 ///
 /// # Errors
 /// When `work` fails, or a piece cannot be written.
-pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
+pub(crate) fn with_large_writes<T>(
+    work: impl FnOnce() -> rusqlite::Result<T>,
+) -> rusqlite::Result<T> {
     /// Ends the joining also after a panic: the descriptor may soon belong to another file.
     struct End;
     impl Drop for End {

@@ -36,9 +36,9 @@ use nix::fcntl::OFlag;
 use nix::libc::{self, off_t};
 use rusqlite::ffi;
 
-pub use self::large_reads::with_large_reads;
+pub(crate) use self::large_reads::with_large_reads;
 pub(crate) use self::large_reads::{ScanRole, with_large_scan};
-pub use self::large_writes::with_large_writes;
+pub(crate) use self::large_writes::with_large_writes;
 use crate::fs::directory_handle::{self, DirectoryEntry};
 use crate::fs::durable::{self, FILE_MODE};
 use crate::os::system_resources::Exhausted;

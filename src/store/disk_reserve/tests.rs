@@ -6,9 +6,9 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 /// A volume of 64 MiB that is never measured again.
-fn small_volume(free: u64, files: Files, pages: Pages) -> Space {
+fn small_volume(free: u64, files: Files, pages: Pages) -> SpaceAccount {
     let latest = Some(Measurement::of(free, 64 * MIB, files, pages));
-    Space {
+    SpaceAccount {
         dir: DataDir::new("/data"),
         ledger: Mutex::new(Ledger {
             latest,
@@ -45,7 +45,7 @@ fn the_reserve_is_a_unit_and_what_the_files_can_still_grow_by() {
 #[test]
 fn the_room_that_a_migration_advises_is_enough_to_take_writes() {
     let log_wal = 8 * MIB;
-    let left = crate::migration::convert::preflight::RESERVE_BYTES + fs::ROOM_FOR_WRITES_BYTES;
+    let left = crate::migration::convert::checks::RESERVE_BYTES + fs::ROOM_FOR_WRITES_BYTES;
     let files = Files {
         log_wal,
         ..Files::default()
@@ -131,7 +131,7 @@ fn a_follower_takes_writes_of_any_size_until_only_the_space_for_deletes_is_left(
 #[test]
 fn a_directory_that_cannot_be_asked_is_not_called_full() {
     let dir = tempfile::tempdir().unwrap();
-    let watch = |dir: &Path| Space::watch_with(dir, Box::new(Pages::default));
+    let watch = |dir: &Path| SpaceAccount::watch_with(dir, Box::new(Pages::default));
     assert!(watch(dir.path()).unwrap().free().is_some());
     let missing = watch(&dir.path().join("none")).unwrap();
     assert_eq!(missing.check(), Ok(()));

@@ -13,7 +13,6 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use crate::datafile::reader::CheckedPairs;
-use crate::rows::sink::StopScan;
 use crate::fs::{durable, names};
 use crate::migration::live::LiveSource;
 use crate::model::entry::Entry;
@@ -21,6 +20,7 @@ use crate::model::expiry::{Expiries, Expiry};
 use crate::model::idempotency::{IdempotencyRecord, Recollection};
 use crate::model::raft_metadata::{self, LogId};
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::StopScan;
 use crate::sqlite;
 use crate::sqlite::expiry::{self, ExpiryTable};
 use crate::store::apply::{self, Rows};
@@ -71,7 +71,10 @@ impl LayerError {
 
 impl Layers {
     /// Makes the scratch file at `path`.
-    pub(in crate::store) fn create(source: LiveSource, path: PathBuf) -> Result<Self, StorageError> {
+    pub(in crate::store) fn create(
+        source: LiveSource,
+        path: PathBuf,
+    ) -> Result<Self, StorageError> {
         drop(durable::create_new(&path)?);
         let writer = set_up(&source, &path).map_err(|error| error.into_storage("make", &path))?;
         Ok(Self {
@@ -82,7 +85,11 @@ impl Layers {
         })
     }
 
-    pub(in crate::store) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
+    pub(in crate::store) fn recall(
+        &self,
+        key: &str,
+        after: u64,
+    ) -> Result<Recollection, StorageError> {
         self.readers.read(|changes| recall(changes, key, after))
     }
 

@@ -21,11 +21,8 @@ use parking_lot::{Mutex, RwLock};
 use self::catch_up::{AppliedCounts, WriteThrottle};
 pub(super) use self::layers::Layers;
 use super::backend::StorageBackend;
-use super::compaction::{Follower, ReadLog};
-use super::{
-    Applied, Effect,
-    StateMachine, StorageError,
-};
+use super::compaction::{ReadLog, Replayer};
+use super::{Applied, Effect, StateMachine, StorageError};
 use crate::fs::names::DataDir;
 use crate::migration::Prepared;
 use crate::migration::live::LiveSource;
@@ -39,7 +36,7 @@ const SWITCH_WORK: u64 = 1 << 20;
 const BATCH_BYTES: u64 = 128 << 10;
 
 /// What serves in place of a backend until the switch.
-pub(super) struct LiveMigration {
+pub(super) struct LiveState {
     /// The copy before the switch. After a failure, the next catch-up continues with it.
     copy: Mutex<Option<Successor>>,
     /// Held for a batch, and for the switch.
@@ -80,9 +77,13 @@ impl StateMachine {
     ///
     /// # Errors
     /// When the source is corrupt, or the scratch file cannot be made.
-    pub fn open_live(source: LiveSource, dir: &DataDir, pool_size: u32) -> Result<Self, StorageError> {
+    pub fn open_live(
+        source: LiveSource,
+        dir: &DataDir,
+        pool_size: u32,
+    ) -> Result<Self, StorageError> {
         let applied = Applied::from(&source.source.metadata()?);
-        let live = LiveMigration {
+        let live = LiveState {
             served: Mutex::new(AppliedCounts::new(applied)),
             source_bytes: source.source.identity().length,
             source_commit: source.source.commit(),
@@ -92,7 +93,10 @@ impl StateMachine {
             write_throttle: Mutex::default(),
             pool_size,
         };
-        Ok(Self { backend: Arc::default(), live: Some(live) })
+        Ok(Self {
+            backend: Arc::default(),
+            live: Some(live),
+        })
     }
 
     /// The commit of the source that a live migration serves, and so must copy. `None` if this state
@@ -114,7 +118,7 @@ impl StateMachine {
             switched?;
         }
         self.persist()?;
-        self.live.iter().for_each(LiveMigration::discard_layers);
+        self.live.iter().for_each(LiveState::discard_layers);
         Ok(())
     }
 
@@ -124,7 +128,7 @@ impl StateMachine {
     }
 }
 
-impl LiveMigration {
+impl LiveState {
     /// The switch puts the copy's backend into `serving`.
     fn catch_up_and_switch(
         &self,
@@ -171,12 +175,12 @@ impl LiveMigration {
         is_last: bool,
     ) -> Result<u64, StorageError> {
         let goal = self.served.lock().clone();
-        let mut follower = Follower {
+        let mut replayer = Replayer {
             applied: copy.state.applied(),
             log: &|range, _| (how.log)(range, BATCH_BYTES),
             stop: how.stop,
         };
-        follower.catch_up(goal.applied.last_applied, |entries, _| {
+        replayer.catch_up(goal.applied.last_applied, |entries, _| {
             copy.counts
                 .add(entries, &copy.state.apply_entries(entries)?);
             copy.state.finish_apply();
@@ -205,7 +209,11 @@ impl LiveMigration {
     }
 
     /// Applies a batch to the `layers`, and counts it. The caller holds `applying`.
-    pub(super) fn apply(&self, layers: &Layers, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+    pub(super) fn apply(
+        &self,
+        layers: &Layers,
+        entries: &[Entry],
+    ) -> Result<Vec<Effect>, StorageError> {
         let effects = layers.apply(entries)?;
         let work = self.served.lock().add(entries, &effects);
         self.write_throttle.lock().charge(work, Instant::now());

@@ -11,7 +11,7 @@
 //! - Before the backend replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
-mod read_snapshot;
+mod read_view;
 mod recall;
 mod replace;
 mod scan;
@@ -28,12 +28,11 @@ use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 
 use self::replace::PageCount;
-use super::StateDigests;
-use super::backend::FullScan;
-use crate::config::values::Backend;
 use self::scan::metadata_records;
 use self::write::{apply_rows, correct_checksum, corrupt};
+use super::StateDigests;
 use super::apply::MetadataChange;
+use super::backend::FullScan;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge, Pages, SpaceRequest};
 use super::pagination::{self, Collector};
@@ -41,6 +40,7 @@ use super::running_checksum::Correction;
 use super::{
     Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, backend, snapshot_file,
 };
+use crate::config::values::Backend;
 use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
 use crate::model::entry::{Entry, Payload};
@@ -302,8 +302,8 @@ fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageErro
 
 impl backend::StorageBackend for RedbBackend {
     fn kind(&self) -> Backend {
-Backend::Redb
-}
+        Backend::Redb
+    }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.with("read", |database| {

@@ -16,7 +16,7 @@ use crate::redb::pinned::PinnedCommit;
 use crate::rows::metadata::Metadata;
 use crate::rows::stream::RowSender;
 use crate::store::StorageError;
-use crate::store::backend::ReadSnapshot;
+use crate::store::backend::ReadView;
 use crate::store::digest::Digesting;
 
 pub(super) struct RedbView<'a> {
@@ -74,7 +74,7 @@ impl RedbView<'_> {
     }
 }
 
-impl ReadSnapshot for RedbView<'_> {
+impl ReadView for RedbView<'_> {
     fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
         Ok(())
     }

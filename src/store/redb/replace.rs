@@ -13,10 +13,10 @@ use redb::{
     Database, ReadTransaction, ReadableDatabase as _, ReadableTableMetadata as _, TableHandle as _,
 };
 
-use super::read_snapshot::RedbView;
-use crate::datafile::reader::stream::stream;
+use super::read_view::RedbView;
 use super::write::apply_rows;
 use super::{DatabaseState, RedbBackend, open, read_applied};
+use crate::datafile::reader::stream::stream;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::model::raft_metadata::LogId;
@@ -27,8 +27,8 @@ use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
 use crate::rows::metadata::Metadata;
 use crate::rows::stream::{self, ReadSummary};
-use crate::store::backend::ReadSnapshot as _;
-use crate::store::compaction::{Follower, ReadLog};
+use crate::store::backend::ReadView as _;
+use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a
@@ -76,13 +76,13 @@ impl RedbBackend {
 
     /// See [`compaction`](crate::store::compaction). `to` is an empty file.
     pub(super) fn compact_into(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
-        let mut follower = Follower {
+        let mut replayer = Replayer {
             applied: self.copy_live_data(to)?,
             log,
             stop: &self.stop,
         };
-        let catch_up = |follower: &mut Follower<'_>, copy: &Database, last| {
-            follower.catch_up(last, |entries, records| {
+        let catch_up = |replayer: &mut Replayer<'_>, copy: &Database, last| {
+            replayer.catch_up(last, |entries, records| {
                 let written = contained(|| {
                     let write = copy.begin_write()?;
                     apply_rows(&write, entries, records)?;
@@ -92,7 +92,7 @@ impl RedbBackend {
             })
         };
         let new = open(to, open::open)?;
-        follower.approach(|follower| catch_up(follower, &new.0, self.last_applied()))?;
+        replayer.approach(|replayer| catch_up(replayer, &new.0, self.last_applied()))?;
         self.replace_with(to, new, |old, copy| {
             // The file decides: `applied` in memory follows a commit only a moment later.
             let DatabaseState::Open(old) = old else {
@@ -100,8 +100,8 @@ impl RedbBackend {
                 return Err(StorageError::Behind(reason.to_owned()));
             };
             let last = read_applied(old, &self.path)?.last_applied;
-            catch_up(&mut follower, copy, last)?;
-            Ok(follower.applied.clone())
+            catch_up(&mut replayer, copy, last)?;
+            Ok(replayer.applied.clone())
         })
     }
 

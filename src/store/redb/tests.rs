@@ -1,12 +1,12 @@
 //! Tests that apply only to redb. The tests for all backends are in `storage::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::migration::detect::facts::corrupt_records::require_usable;
 use crate::model::entry::Request;
 use crate::redb::build::v3;
 use crate::redb::header::Header;
+use crate::redb::tables::FileRole;
 use crate::rows::expected;
 use crate::store::StateMachine as _;
 

@@ -20,7 +20,7 @@ use crate::model::raft_metadata::LogId;
 use crate::store::StorageError;
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Record {
+pub(super) struct AppliedMark {
     /// The index of the last applied entry.
     index: u64,
     /// Whether there was a commit since the node's last complete checkpoint.
@@ -29,7 +29,7 @@ pub(super) struct Record {
     pub(super) needs_check: bool,
 }
 
-impl Record {
+impl AppliedMark {
     /// What the last process has left for `database`. Call it before SQLite creates its own files.
     pub(super) fn read(database: &Path) -> Self {
         let mut bytes = [0; 10];
@@ -83,11 +83,11 @@ fn was_left_open(database: &Path) -> bool {
 pub(super) struct AppliedFile {
     path: PathBuf,
     file: File,
-    record: Mutex<Record>,
+    record: Mutex<AppliedMark>,
 }
 
 impl AppliedFile {
-    pub(super) fn create(database: &Path, record: Record) -> Result<Self, StorageError> {
+    pub(super) fn create(database: &Path, record: AppliedMark) -> Result<Self, StorageError> {
         let path = names::applied_file(database);
         let failed = |source| StorageError::file(&path, source);
         let file = durable::open_or_create(&path).map_err(failed)?;
@@ -119,7 +119,7 @@ impl AppliedFile {
         self.change(|record| record.needs_check = needs_check);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Record)) {
+    fn change(&self, change: impl FnOnce(&mut AppliedMark)) {
         let mut record = self.record.lock();
         change(&mut record);
         let _ = record.write(&self.file);

@@ -295,7 +295,7 @@ impl SharedDatabase {
             database_bytes_after: outcome.after.database,
         };
         tracing::info!(
-            target: "aspen::storage",
+            target: "aspen::store",
             MESSAGE_ID = events::WAL_CHECKPOINT,
             ASPEN_PAGES = totals.checkpointed_pages,
             ASPEN_WAL_BYTES = totals.wal_bytes_after,
@@ -450,7 +450,7 @@ impl Report {
             && !std::mem::replace(&mut self.warned_of_schema, true)
         {
             tracing::warn!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::DATABASE_ALTERED,
                 ASPEN_PATH = %path.display(),
                 "Another program has changed the database, and the next start will fail: {error}"
@@ -464,7 +464,7 @@ impl Report {
             Err(error) => {
                 if self.failures.allow().is_some() {
                     tracing::warn!(
-                        target: "aspen::storage",
+                        target: "aspen::store",
                         MESSAGE_ID = events::WAL_LARGE,
                         ASPEN_PATH = %path.display(),
                         error = &error as &dyn std::error::Error,
@@ -479,7 +479,7 @@ impl Report {
             if bytes > PINNED_BYTES && !self.warned_of_reader {
                 self.warned_of_reader = true;
                 tracing::warn!(
-                    target: "aspen::storage",
+                    target: "aspen::store",
                     MESSAGE_ID = events::WAL_LARGE,
                     ASPEN_PATH = %path.display(),
                     ASPEN_WAL_BYTES = bytes,
@@ -500,7 +500,7 @@ impl Report {
         self.took += outcome.took;
         self.writer_waited = self.writer_waited.max(outcome.writer_waited);
         tracing::debug!(
-            target: "aspen::storage",
+            target: "aspen::store",
             "WAL checkpoint: {} pages in {} ms, write-ahead log {} -> {bytes} bytes, writers waited {} us",
             outcome.copied,
             outcome.took.as_millis(),
@@ -509,7 +509,7 @@ impl Report {
         );
         if self.lines.allow().is_some() {
             tracing::info!(
-                target: "aspen::storage",
+                target: "aspen::store",
                 MESSAGE_ID = events::WAL_CHECKPOINT,
                 ASPEN_PAGES = self.pages,
                 ASPEN_WAL_BYTES = bytes,

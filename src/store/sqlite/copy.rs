@@ -24,7 +24,7 @@ use crate::sqlite::build;
 use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
 use crate::sqlite::vfs::{with_large_reads, with_large_writes};
 use crate::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, expiry, schema};
-use crate::store::compaction::{Follower, ReadLog};
+use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// SQLite instructions between two checks for a stop request: about 50 rows, however large.
@@ -103,19 +103,19 @@ impl SharedDatabase {
         let applied = self.write_snapshot(to)?;
         durable::fsync(&file, to)?;
         drop(file);
-        let mut follower = Follower {
+        let mut replayer = Replayer {
             applied,
             log,
             stop: &self.stop,
         };
         let last_applied = || self.applied.read().last_applied;
-        follower.approach(|follower| catch_up(to, follower, last_applied()))?;
+        replayer.approach(|replayer| catch_up(to, replayer, last_applied()))?;
         // The exchange empties the write-ahead log while the writer waits, so shorten it first.
         self.checkpoint()?;
-        catch_up(to, &mut follower, last_applied())?;
+        catch_up(to, &mut replayer, last_applied())?;
         self.replace_with(to, || {
-            catch_up(to, &mut follower, last_applied())?;
-            Ok(follower.applied.clone())
+            catch_up(to, &mut replayer, last_applied())?;
+            Ok(replayer.applied.clone())
         })
     }
 }
@@ -176,13 +176,13 @@ fn require_ordered_index(copy: &Connection) -> rusqlite::Result<()> {
 /// Applies the entries up to `last` to the copy at `path`, and syncs it. Returns their bytes.
 fn catch_up(
     path: &Path,
-    follower: &mut Follower<'_>,
+    replayer: &mut Replayer<'_>,
     last: Option<LogId>,
 ) -> Result<usize, StorageError> {
     let failed = |source| StorageError::sqlite("write", path, source);
     let mut copy = snapshot_file::open_exclusive(path).map_err(failed)?;
     sqlite::without_journal(&copy).map_err(failed)?;
-    let bytes = follower.catch_up(last, |entries, records| {
+    let bytes = replayer.catch_up(last, |entries, records| {
         let transaction = copy.transaction().map_err(failed)?;
         apply_rows(&transaction, entries, records).map_err(failed)?;
         transaction.commit().map_err(failed)

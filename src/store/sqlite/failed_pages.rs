@@ -115,7 +115,7 @@ impl SharedDatabase {
     /// the corruption and be repaired.
     pub(super) fn check_rows_before_use(&self) -> Result<(), StorageError> {
         tracing::info!(
-            target: "aspen::storage::sqlite",
+            target: "aspen::store::sqlite",
             "Checking all rows of {}, because its write-ahead log may be incomplete, or an earlier check has failed",
             self.path.display()
         );

@@ -25,7 +25,7 @@ pub(super) mod failed_pages;
 pub(super) mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
-mod read_snapshot;
+mod read_view;
 mod snapshot;
 mod wal_monitor;
 pub(super) mod write;
@@ -41,16 +41,15 @@ use parking_lot::{Mutex, RwLock};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
-use self::applied_file::{AppliedFile, Record};
-use super::StateDigests;
-use super::backend::FullScan;
-use crate::config::values::Backend;
+use self::applied_file::{AppliedFile, AppliedMark};
 use self::checkpoint::Checkpointer;
 use self::failed_pages::RowCheck;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::{SqliteWriter, Statements, apply_rows};
+use super::StateDigests;
 use super::apply::MetadataChange;
+use super::backend::FullScan;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::running_checksum::Correction;
@@ -58,6 +57,7 @@ use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError, backend,
     running_checksum,
 };
+use crate::config::values::Backend;
 use crate::fs::{durable, names};
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
@@ -124,7 +124,7 @@ impl SqliteBackend {
 
     fn with_threshold(path: &Path, pool_size: u32, threshold: u64) -> Result<Self, StorageError> {
         let wal_monitor = Arc::new(WalMonitor::new(threshold));
-        let record = Record::read(path);
+        let record = AppliedMark::read(path);
         let writer = SqliteWriter::open(path, &wal_monitor)?;
         let checkpointer = Checkpointer::open(path, &writer)?;
         let pool = Pool::new(path, pool_size)?;
@@ -303,8 +303,8 @@ impl SharedDatabase {
 
 impl backend::StorageBackend for SqliteBackend {
     fn kind(&self) -> Backend {
-Backend::Sqlite
-}
+        Backend::Sqlite
+    }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database

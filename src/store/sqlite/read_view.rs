@@ -23,7 +23,7 @@ use crate::sqlite::read::SqliteReader;
 use crate::sqlite::vfs;
 use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
 use crate::sqlite::{self, Access, schema};
-use crate::store::backend::ReadSnapshot;
+use crate::store::backend::ReadView;
 use crate::store::digest::Digesting;
 use crate::store::{Fault, StorageError};
 use crate::telemetry::Chain;
@@ -103,7 +103,7 @@ pub(super) struct SqliteView<'a> {
     applied_before: Option<LogId>,
 }
 
-impl ReadSnapshot for SqliteView<'_> {
+impl ReadView for SqliteView<'_> {
     fn metadata(&self) -> Result<Metadata, StorageError> {
         let mut metadata = Metadata::new(self.reader.meta().map_err(SourceError::from)?)?;
         metadata.expiries = self.reader.expiries().map_err(SourceError::from)?;
@@ -145,7 +145,7 @@ impl ReadSnapshot for SqliteView<'_> {
                     .map_err(|source| database.failed("write", source))?;
             }
             tracing::info!(
-                target: "aspen::storage::sqlite",
+                target: "aspen::store::sqlite",
                 "Renewed the checksums of {} pages in {}, which another program may have written",
                 mismatches.len(),
                 database.path.display()
@@ -220,7 +220,7 @@ impl SqliteView<'_> {
         match self.reader.scan_sorted(stopped, &mut add_pair) {
             Err(reason) if !stopped() => {
                 tracing::info!(
-                    target: "aspen::storage::sqlite::digest",
+                    target: "aspen::store::sqlite",
                     "The state machine is larger than memory, and its digest reads it in key order, \
                      which takes longer: {}",
                     Chain(&reason)

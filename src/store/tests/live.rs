@@ -4,7 +4,7 @@ use super::*;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationOptions;
-use crate::migration::live::{self, Begun};
+use crate::migration::live::{self, StorageToOpen};
 use crate::migration::progress::{Control, NoObserver};
 use crate::store::{CatchUp, StateMachine};
 
@@ -19,7 +19,7 @@ pub(super) fn serve_live(
     fixture.store.close().unwrap();
     let locked = LockedDir::take(DataDir::new(fixture.dir.path()), "test").unwrap();
     let (options, control) = (MigrationOptions::new("test"), Control::new(&NoObserver));
-    let Begun::Live(source) = live::begin(&locked, &options, 0, &control).unwrap() else {
+    let StorageToOpen::Live(source) = live::begin(&locked, &options, 0, &control).unwrap() else {
         unreachable!("the fixture is on redb");
     };
     let backend = Arc::new(StateMachine::open_live(*source, locked.dir(), 2).unwrap());
@@ -33,7 +33,12 @@ pub(super) fn serve_live(
             stop: &control.stop,
             progress: &|_| {},
         };
-        let copy = live::convert_at(&locked, &options, backend.source_commit().unwrap(), &control);
+        let copy = live::convert_at(
+            &locked,
+            &options,
+            backend.source_commit().unwrap(),
+            &control,
+        );
         backend.switch_to(&copy.unwrap(), how)
     })
 }

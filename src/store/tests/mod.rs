@@ -111,10 +111,7 @@ pub(super) fn open(backend: Backend, dir: &Path) -> Arc<StateMachine> {
     try_open(backend, dir).unwrap()
 }
 
-pub(super) fn try_open(
-    backend: Backend,
-    dir: &Path,
-) -> Result<Arc<StateMachine>, StorageError> {
+pub(super) fn try_open(backend: Backend, dir: &Path) -> Result<Arc<StateMachine>, StorageError> {
     let path = file(backend, dir);
     Ok(match backend {
         Backend::Sqlite => Arc::new(StateMachine::new(Arc::new(SqliteBackend::open(&path, 3)?))),

@@ -126,7 +126,9 @@ fn a_fault_in_any_page_costs_at_most_the_keys_of_that_page_and_these_are_named()
 #[test]
 fn leaves_of_redb_that_have_one_version_are_saved_whole_without_the_page_above_them() {
     let mut fixtures = Fixture::on_disk().into_iter();
-    let fixture = fixtures.find(|it| it.store.backend() == Backend::Redb).unwrap();
+    let fixture = fixtures
+        .find(|it| it.store.backend() == Backend::Redb)
+        .unwrap();
     fixture.store.apply(&entries()).unwrap();
     let rows = contents(fixture.store.as_ref());
     fixture.store.close().unwrap();

@@ -81,7 +81,10 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
         let refused = offline(arguments);
         assert_eq!(printed(&refused, 64), "");
         let report = text(&refused);
-        assert!(report.contains("the invisible character '\\r' (U+000D)"), "{report}");
+        assert!(
+            report.contains("the invisible character '\\r' (U+000D)"),
+            "{report}"
+        );
     }
     assert_eq!(listing(&dir), [""; 0]);
 
@@ -98,7 +101,10 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     ]);
     printed(&refused, 64);
     let report = text(&refused);
-    assert!(report.contains("the invisible character '\\u{200b}' (U+200B)"), "{report}");
+    assert!(
+        report.contains("the invisible character '\\u{200b}' (U+200B)"),
+        "{report}"
+    );
 }
 
 #[test(slow)]

@@ -2,20 +2,20 @@
 
 use std::io::{self, Read, Write};
 
-use aspen::model::compatibility;
-use aspen::protocol::peer::{Hello, Process, Purpose, Verdict};
+use aspen::internal::model;
+use aspen::internal::protocol::{Hello, Process, Purpose, Verdict};
 
 /// The first message of node `from` of `cluster` to node `to`, with a new incarnation.
 pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
     Hello {
-        protocols: compatibility::protocols(),
+        protocols: model::protocols(),
         cluster: cluster.to_owned(),
         from,
         to,
         process: Process {
             incarnation: rand::random(),
             session: rand::random(),
-            feature_level: compatibility::feature_level(),
+            feature_level: model::feature_level(),
             starts: 1,
         },
         purpose: Purpose::Requests,

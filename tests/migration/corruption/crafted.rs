@@ -1,10 +1,11 @@
 //! Crafted files with valid checksums and invalid pages. Without Aspen's checks, redb 2.6.4
 //! overflows its stack on some of them and loops forever on others.
 
-use aspen::fs::{lock::LockedDir, names::DataDir};
-use aspen::migration::progress::{Control, NoObserver};
-use aspen::migration::{MigrationOptions, live};
-use aspen::store::{Range, StateMachine};
+use aspen::MigrationOptions;
+use aspen::internal::live;
+use aspen::internal::store::{Range, StateMachine};
+use aspen::{Control, NoObserver};
+use aspen::{DataDir, LockedDir};
 
 use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};
@@ -27,7 +28,8 @@ fn served_live(bytes: &[u8]) -> Option<u64> {
     std::fs::write(dir.join("state-machine.redb"), bytes).unwrap();
     let locked = LockedDir::take(DataDir::new(&*dir), "test").unwrap();
     let (options, control) = (MigrationOptions::new("test"), Control::new(&NoObserver));
-    let live::Begun::Live(source) = live::begin(&locked, &options, 0, &control).ok()? else {
+    let live::StorageToOpen::Live(source) = live::begin(&locked, &options, 0, &control).ok()?
+    else {
         unreachable!("there is no copy");
     };
     let all = Range {

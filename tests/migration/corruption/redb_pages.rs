@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use aspen::migration::convert::{Conversion, convert};
-use aspen::migration::history::RunInfo;
-use aspen::migration::progress::{Control, NoObserver};
-use aspen::rows::kind::Kind;
+use aspen::internal::migration::RunInfo;
+use aspen::internal::migration::{Conversion, convert};
+use aspen::internal::rows::FileKind;
+use aspen::{Control, NoObserver};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub(crate) const PAGE: usize = 4096;
@@ -302,7 +302,7 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
     let request = Conversion {
         source: &source,
         target: &target,
-        target_kind: Kind::Sqlite,
+        target_kind: FileKind::Sqlite,
         for_legacy: false,
         backup: None,
         extra_bytes: 0,

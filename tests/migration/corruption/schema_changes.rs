@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use aspen::sqlite::{IDEMPOTENCY_SCHEMA, MIGRATIONS_SCHEMA, SCHEMA, schema};
+use aspen::internal::sqlite::{self, IDEMPOTENCY_SCHEMA, MIGRATIONS_SCHEMA, SCHEMA};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
@@ -138,7 +138,7 @@ pub(crate) fn check(changes: &[u8]) -> Option<bool> {
     // It may be a comment by now.
     (made > 0).then_some(())?;
     connection.execute_batch(&others.join(";")).ok()?;
-    if schema::check(&connection, Path::new("state-machine.db")).is_err() {
+    if sqlite::check(&connection, Path::new("state-machine.db")).is_err() {
         return Some(false);
     }
     assert_eq!(meaning(&connection), *EXPECTED, "{changed}");

@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use aspen::config::values::{Backend, BackupKind};
-use aspen::migration::progress::{MigrationEvent, Phase};
+use aspen::{Backend, BackupKind};
+use aspen::{MigrationEvent, Phase};
 
 use super::concurrent_changes::start_while;
 use common::{contents, fixture, read};

@@ -4,11 +4,11 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use aspen::config::values::{Backend, BackupKind};
+use aspen::{Backend, BackupKind};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use aspen::migration::progress::NoObserver;
+use aspen::NoObserver;
 use common::fixture::{self, Scratch, scratch};
 use common::paths::migrate_program;
 use common::{finished, listing, read};

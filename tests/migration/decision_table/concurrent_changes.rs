@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use aspen::config::values::{Backend, BackupKind};
-use aspen::exit::Exit;
-use aspen::migration::progress::{MigrationEvent, Observer, Phase};
-use aspen::migration::{MigrationError, Prepared};
+use aspen::Exit;
+use aspen::{Backend, BackupKind};
+use aspen::{MigrationError, Prepared};
+use aspen::{MigrationEvent, Observer, Phase};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use aspen::migration::progress::NoObserver;
+use aspen::NoObserver;
 use common::disk::{Disk, is_root};
 use common::fixture::{self, Scratch, scratch};
 use common::killed::killed_in_transaction;
@@ -289,7 +289,7 @@ fn a_backup_is_private_and_takes_no_space_unless_a_copy_is_configured() {
 
 fn supports_reflinks(dir: &Path) -> bool {
     let [from, to] = ["from", "to"].map(|name| std::fs::File::create(dir.join(name)).unwrap());
-    let shared = aspen::fs::durable::reflink(&from, &to);
+    let shared = aspen::internal::durable::reflink(&from, &to);
     for name in ["from", "to"] {
         std::fs::remove_file(dir.join(name)).unwrap();
     }

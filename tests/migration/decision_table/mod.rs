@@ -8,12 +8,12 @@ mod on_disk;
 
 use std::path::PathBuf;
 
-use aspen::config::values::Backend;
-use aspen::datafile::reader::Identity;
-use aspen::migration::detect::decide::inspect::{Inventory, RedbFile, SqliteFile};
-use aspen::migration::detect::decide::table::{Decision, StartRefusal, decide};
-use aspen::migration::history::Record;
-use aspen::rows::kind::Kind;
+use aspen::Backend;
+use aspen::Record;
+use aspen::internal::datafile::Identity;
+use aspen::internal::migration::{Decision, StartRefusal, decide};
+use aspen::internal::migration::{Inventory, RedbFile, SqliteFile};
+use aspen::internal::rows::FileKind;
 use proptest::prelude::*;
 
 const R: &str = "state-machine.redb";
@@ -22,7 +22,7 @@ const S: &str = "state-machine.db";
 fn redb(version: u8, fingerprint: &str) -> Option<RedbFile> {
     Some(RedbFile {
         identity: Identity {
-            kind: Kind::Redb,
+            kind: FileKind::Redb,
             fingerprint: fingerprint.to_owned(),
             version: Some(version),
             closed_cleanly: true,

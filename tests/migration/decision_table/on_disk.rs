@@ -4,15 +4,15 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::config::values::{Backend, BackupKind, Verify};
-use aspen::exit::Exit;
-use aspen::fs::lock::{LockError, LockedDir};
-use aspen::fs::names::DataDir;
-use aspen::migration::progress::{Control, Observer};
-use aspen::migration::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare};
+use aspen::DataDir;
+use aspen::Exit;
+use aspen::{Backend, BackupKind, Verify};
+use aspen::{Control, Observer};
+use aspen::{LockError, LockedDir};
+use aspen::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare};
 
 use super::{R, S};
-use aspen::migration::progress::NoObserver;
+use aspen::NoObserver;
 use common::fixture::{self, Fixture, Scratch, scratch};
 use common::paths::migrate_program;
 use common::{contents, convert, listing, read};

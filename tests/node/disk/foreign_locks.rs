@@ -157,7 +157,7 @@ fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
 }
 
 /// A machine that pauses makes any lock long, so the node's own measure of it counts. How long a
-/// write waits is tested in `raft::apply_blocked`, with a clock that the test moves.
+/// write waits is tested in `raft::shared_state`, with a clock that the test moves.
 #[test]
 fn no_write_fails_because_of_a_brief_lock() {
     let dir = scratch();

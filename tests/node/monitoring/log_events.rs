@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::client::{put, send_request, until};
 use common::cluster::Cluster;
 use common::fixture::scratch;

@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use aspen::config::keys_and_defaults::KEYS;
-use aspen::config::rewrite::{Migrated, RewriteOutcome, record_migration};
-use aspen::config::values::Backend;
-use aspen::config::{LoadedConfig, Overrides, load};
+use aspen::Backend;
+use aspen::internal::config::KEYS;
+use aspen::internal::config::{LoadedConfig, Overrides, load};
+use aspen::internal::config::{Migrated, RewriteOutcome, record_migration};
 
 const TEMPLATE: &str = include_str!("../../../packaging/config.toml");
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use aspen::service::NodeArguments;
+use aspen::internal::service::NodeArguments;
 use clap::Parser as _;
 use common::client::put;
 use common::node::{bare_node, reserved_address};

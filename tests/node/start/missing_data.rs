@@ -244,7 +244,9 @@ fn a_packed_backup_is_a_sign_of_data() {
 
 fn create_empty_database(dir: &Path) {
     let database = rusqlite::Connection::open(dir.join(S)).unwrap();
-    database.execute_batch(aspen::sqlite::SCHEMA).unwrap();
+    database
+        .execute_batch(aspen::internal::sqlite::SCHEMA)
+        .unwrap();
 }
 
 #[test]

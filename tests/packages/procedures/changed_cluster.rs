@@ -201,7 +201,7 @@ fn a_cluster_grows_moves_shrinks_is_rotated_repaired_and_restored() {
 }
 
 /// A cluster of all three `machines` with one key, and a backup on the third.
-fn found_cluster(machines: &[Machine]) {
+fn bootstrap_cluster(machines: &[Machine]) {
     run(&machines[0], &format!(
         "aspenctl cluster-file all.toml 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3; aspenctl join all.toml {VIA}
          aspenctl put key kept"
@@ -236,7 +236,7 @@ fn a_replaced_cluster_is_fenced_and_only_the_operator_chooses_between_two_that_s
                     && !printed.contains("new-cluster --data-dir")
             );
         };
-        found_cluster(machines);
+        bootstrap_cluster(machines);
         for machine in machines {
             machine.ok("systemctl stop aspen-node");
         }
@@ -291,7 +291,7 @@ fn a_disk_moves_to_a_new_machine_and_replaced_members_all_change_their_addresses
     on_machines(3, |machines| {
         let first = &machines[0];
         machines[1].ok("cp -p /etc/aspen/config.toml /root");
-        found_cluster(machines);
+        bootstrap_cluster(machines);
         run(first, "scp all.toml 10.0.0.2:");
         let printed = run(&machines[1],
             "systemctl disable -q --now aspen-node; rm -r /etc/credstore/* /etc/aspen-api /etc/aspen/*

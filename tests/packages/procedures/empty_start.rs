@@ -1,6 +1,6 @@
 //! A node does not start empty where its machine shows that it had data.
 
-use aspen::telemetry::events;
+use aspen::internal::events;
 use common::manual;
 use common::operator::confirmed;
 

@@ -113,8 +113,8 @@ impl<'a> LegacyNode<'a> {
     ) -> Self {
         let mut node = Self {
             machine,
-            unit: aspen::fs::shell_quote::word(unit),
-            dir: aspen::fs::shell_quote::word(dir),
+            unit: aspen::internal::shell_quote::word(unit),
+            dir: aspen::internal::shell_quote::word(dir),
             user: user.to_owned(),
             recording: Installation::unpack(recording),
             was_writing: recording.contains("-tore-"),

@@ -82,7 +82,10 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
         for saved in windows.into_iter().chain([file.clone().into_bytes()]) {
             let (pairs, said) = outcome(saved, None);
             assert_eq!(pairs, PAIRS, "{file}: {said}");
-            assert!(!said.contains("warning") && !said.contains("line"), "{said}");
+            assert!(
+                !said.contains("warning") && !said.contains("line"),
+                "{said}"
+            );
         }
     }
 }

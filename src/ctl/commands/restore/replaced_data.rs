@@ -6,7 +6,6 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::ctl::error::CtlError;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{DataDir, SET_ASIDE};
@@ -14,6 +13,7 @@ use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::detect::summary::stored_identity;
 use crate::model::rfc3339;
 use crate::raft::Predecessors;
+use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 
 /// The predecessors of a cluster that is restored from `backup` in the place of `dir`. Fails if nothing

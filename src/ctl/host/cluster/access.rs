@@ -10,12 +10,12 @@ use serde_json::json;
 
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::compare_members::compare;
 use crate::ctl::connection::client::{Client, HttpRequest, STATUS, request_in_parallel};
-use crate::ctl::connection::discover_members::Survey;
+use crate::ctl::connection::discover_members::MemberReports;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
@@ -32,7 +32,7 @@ pub(in crate::ctl::host) struct ClusterAccess {
     /// Of their APIs.
     addresses: Vec<String>,
     /// The address of this machine's line, and the settings of its node.
-    local: Option<(String, Box<Sections>)>,
+    local: Option<(String, Box<Settings>)>,
 }
 
 impl ClusterAccess {
@@ -49,7 +49,7 @@ impl ClusterAccess {
     }
 
     /// Also asks the node on this machine, with its own token and certificate. They need not be the file's.
-    pub(crate) fn with_local(mut self, line: u64, settings: &Sections) -> Self {
+    pub(crate) fn with_local(mut self, line: u64, settings: &Settings) -> Self {
         let address = http_of(&self.file, line);
         if !self.addresses.contains(&address) {
             self.addresses.push(address.clone());
@@ -103,7 +103,7 @@ impl ClusterAccess {
         let compared = for_members(|| {
             self.members_now()?;
             let client = self.client_with(self.token())?;
-            let endpoints = Survey::of(&client)?.all_members(&client);
+            let endpoints = MemberReports::of(&client)?.all_members(&client);
             compare(
                 &client,
                 &endpoints.map_err(|error| CtlError::Transient(error.to_string()))?,

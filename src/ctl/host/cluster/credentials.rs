@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use super::history::Subject;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::{Protection, Secret};
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::error::CtlError;
@@ -91,8 +91,8 @@ impl Credential {
         }
     }
 
-    pub(crate) fn of_settings(self, settings: &Sections) -> Option<CredentialPair> {
-        let Sections { http, cluster, .. } = settings;
+    pub(crate) fn of_settings(self, settings: &Settings) -> Option<CredentialPair> {
+        let Settings { http, cluster, .. } = settings;
         let (current, second) = match self {
             Self::Token => (&http.token, &http.second_token),
             Self::AdminToken => (&http.admin_token, &http.second_admin_token),
@@ -101,8 +101,8 @@ impl Credential {
         Some(CredentialPair::new(current.as_ref()?, second.as_ref()))
     }
 
-    pub(crate) fn set_in_settings(self, settings: &mut Sections, pair: Option<CredentialPair>) {
-        let Sections { http, cluster, .. } = settings;
+    pub(crate) fn set_in_settings(self, settings: &mut Settings, pair: Option<CredentialPair>) {
+        let Settings { http, cluster, .. } = settings;
         let (current, second) = match self {
             Self::Token => (&mut http.token, &mut http.second_token),
             Self::AdminToken => (&mut http.admin_token, &mut http.second_admin_token),

@@ -12,11 +12,11 @@ use super::credentials::{self, Credential, CredentialPair};
 use super::survey::line_of;
 use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::Survey;
+use crate::ctl::connection::discover_members::MemberReports;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::host::refusal::Refusal;
@@ -129,7 +129,7 @@ pub(in crate::ctl::host) fn take_credentials_of(service: &PackagedService, file:
 /// The fingerprints of all values that a member has had before its present ones.
 pub(in crate::ctl::host) fn history_of(
     service: &PackagedService,
-    settings: &Sections,
+    settings: &Settings,
 ) -> BTreeSet<String> {
     let copy = copy_of(service);
     if let Some(copy) = copy.as_ref().filter(|copy| !copy.history.is_empty()) {
@@ -268,9 +268,9 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
 /// The file of the cluster as it is now. The member's copy gives only what no node knows.
 pub(in crate::ctl::host) fn of_member(
     service: &PackagedService,
-    settings: &Sections,
+    settings: &Settings,
 ) -> Result<ClusterFile, CtlError> {
-    let survey = Survey::of(&Client::of_node(settings)?)?;
+    let survey = MemberReports::of(&Client::of_node(settings)?)?;
     let members = survey.require_members()?.members.iter();
     let members = members.map(|member| (member.id, line_of(member))).collect();
     let secret = settings.cluster.secret.clone();

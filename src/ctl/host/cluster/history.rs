@@ -20,7 +20,7 @@ use ring::digest::{SHA256, digest};
 
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::ctl::host::refusal::Refusal;
 
@@ -84,7 +84,7 @@ pub(in crate::ctl::host) fn values_of(file: &ClusterFile) -> Values {
 
 /// The values of a member that has these `settings`, and this `copy` of its cluster file.
 pub(in crate::ctl::host) fn values_in_force(
-    settings: &Sections,
+    settings: &Settings,
     copy: Option<&ClusterFile>,
 ) -> Values {
     let http = &settings.http;

@@ -6,7 +6,7 @@ use crate::config::LoadedConfig;
 use crate::ctl::host::refusal::Refusal;
 use crate::fs::durable;
 use crate::migration::detect::summary::DataSummary;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::service::DryRunResult;
 
 /// The bytes that a step needs in a directory, and those that are free there.
@@ -57,7 +57,7 @@ impl StartFacts {
         let dry_run = DryRunResult::of(loaded, replaces_running_node);
         let mut space_for_migration = None;
         if let Some(data) = data
-            && data.backend == Kind::Redb
+            && data.backend == FileKind::Redb
             && dry_run.errors.is_empty()
         {
             let dir = &loaded.settings.node.data_dir;

@@ -3,7 +3,7 @@
 use super::decision::{JoinAction, JoinDecision};
 use crate::config::ConfigError;
 use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{self, Credential};
 use crate::ctl::host::cluster::{http_of, listen_address};
@@ -16,7 +16,7 @@ use crate::fs::durable;
 
 /// The service's settings as a member, and the steps that write them.
 pub(super) struct MemberConfig {
-    pub(super) settings: Sections,
+    pub(super) settings: Settings,
     pub(super) needs_restart: bool,
     pub(super) warning: Option<&'static str>,
     pub(super) has_own_certificate: bool,
@@ -115,7 +115,7 @@ fn decided_settings(decision: &JoinDecision) -> Vec<NewSetting> {
 fn remove_stale_credentials(
     own: &OwnService,
     decision: &JoinDecision,
-    settings: &mut Sections,
+    settings: &mut Settings,
 ) -> Vec<FileStep> {
     let wanted = credentials::by_key(&decision.file);
     let mut steps = Vec::new();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::probe::{self, ProbeResults};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::known_members::KnownMembers;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::file;
@@ -165,7 +165,7 @@ impl JoinFacts {
     }
 }
 
-fn read_history(service: &OwnService, settings: &Sections) -> MemberHistory {
+fn read_history(service: &OwnService, settings: &Settings) -> MemberHistory {
     let copy = file::copy_of(&service.service);
     MemberHistory {
         in_force: history::values_in_force(settings, copy.as_ref()),
@@ -174,7 +174,7 @@ fn read_history(service: &OwnService, settings: &Sections) -> MemberHistory {
     }
 }
 
-fn rotating_credentials(settings: &Sections) -> Vec<(Credential, CredentialPair)> {
+fn rotating_credentials(settings: &Settings) -> Vec<(Credential, CredentialPair)> {
     let pairs = Credential::ALL
         .into_iter()
         .filter_map(|credential| Some((credential, credential.of_settings(settings)?)));

@@ -21,7 +21,7 @@ use crate::protocol::api::requests::Role;
 
 /// What `--via` needs of a member's plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct MemberFacts {
+pub(super) struct MemberJoinFacts {
     pub(super) action: JoinAction,
     pub(super) port: u16,
     pub(super) changes_secret: bool,
@@ -172,7 +172,7 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
         &text,
         json!({"unit": unit, "node_id": id, "peer": peer}),
     );
-    found.add_fields(json!(MemberFacts {
+    found.add_fields(json!(MemberJoinFacts {
         action: decision.action,
         port: config.settings.http.listen.port(),
         changes_secret: decision.changes_secret(),

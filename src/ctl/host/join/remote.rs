@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::decision::JoinAction;
-use super::plan::MemberFacts;
+use super::plan::MemberJoinFacts;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -31,7 +31,7 @@ pub(super) fn run_on_all(
     let mut survey = read(&mut file, intended);
     if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
         // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
-        let reports: MemberReports<MemberFacts> = RemoteHosts::of_file(template, &file)
+        let reports: MemberReports<MemberJoinFacts> = RemoteHosts::of_file(template, &file)
             .try_dry_run(&arguments_of(may_replace, intended))?;
         reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
         survey = read(&mut file, intended);
@@ -47,7 +47,7 @@ pub(super) fn run_on_all(
         survey = read(&mut file, intended.as_deref());
     }
     let arguments = &arguments_of(may_replace, intended.as_deref());
-    let reports: MemberReports<MemberFacts> =
+    let reports: MemberReports<MemberJoinFacts> =
         RemoteHosts::of_file(template, &file).dry_run(arguments)?;
     reports::take_ports(&mut file, |id| Some(reports[&id].found.port));
     let mut plan = plan(template, &file, &reports, arguments)?;
@@ -82,7 +82,7 @@ fn arguments_of(may_replace: bool, intended: Option<&str>) -> String {
 pub(super) fn plan(
     template: &str,
     file: &ClusterFile,
-    reports: &MemberReports<MemberFacts>,
+    reports: &MemberReports<MemberJoinFacts>,
     arguments: &str,
 ) -> Result<Plan, Refusal> {
     if let Some(report) = reports
@@ -152,8 +152,8 @@ pub(super) fn plan(
 /// runs find no cluster, although they are going to join that node.
 fn without_needless_founders(
     remotes: &RemoteHosts,
-    reports: &MemberReports<MemberFacts>,
-) -> MemberReports<MemberFacts> {
+    reports: &MemberReports<MemberJoinFacts>,
+) -> MemberReports<MemberJoinFacts> {
     let with_data = members_with(reports, |report| report.found.action == JoinAction::Keep);
     let mut reports = reports.clone();
     for report in reports.values_mut() {
@@ -175,11 +175,11 @@ mod tests {
     use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
 
-    type Change = fn(&mut MemberFacts);
+    type Change = fn(&mut MemberJoinFacts);
 
     /// `change` is for the second member.
     fn plan_for(actions: [JoinAction; 3], change: Change) -> Result<Plan, Refusal> {
-        let mut found = actions.map(|action| MemberFacts {
+        let mut found = actions.map(|action| MemberJoinFacts {
             action,
             port: 8080,
             changes_secret: false,

@@ -4,7 +4,7 @@ use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
 use super::{FactSheet, Plan};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::start::{Space, StartFacts};
@@ -12,7 +12,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::output;
 use crate::fs::names::parent;
 use crate::migration::detect::summary::DataSummary;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// About half of what docs/reference/benchmarks.md has, since a promise that is too short does more harm.
 const BYTES_PER_SECOND: u64 = 300_000_000;
@@ -31,7 +31,7 @@ pub(in crate::ctl::host) fn seconds_for_copy(data: &DataSummary) -> u64 {
 
 pub(in crate::ctl::host) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     let dir = parent(&data.state);
-    let backend = if data.backend == Kind::Sqlite {
+    let backend = if data.backend == FileKind::Sqlite {
         "sqlite"
     } else {
         "redb"
@@ -112,7 +112,7 @@ pub(in crate::ctl::host) fn add_start(
 /// Adds what clients need.
 pub(in crate::ctl::host) fn add_clients(
     sheet: &mut FactSheet,
-    settings: &Sections,
+    settings: &Settings,
     has_legacy_clients: bool,
 ) {
     let http = &settings.http;

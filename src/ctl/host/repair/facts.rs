@@ -13,7 +13,7 @@ use crate::ctl::host::time_stamp;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::convert::backup::allocated_bytes;
-use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::convert::checks::RESERVE_BYTES;
 use crate::migration::detect::facts::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
 use crate::migration::detect::messages::corruption;
 use crate::migration::history::RunInfo;

@@ -31,7 +31,7 @@ use super::steps::data;
 use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Backend;
 use crate::ctl::commands::restore::{RestoreOptions, join_command, replaced_data};
 use crate::ctl::commands::verify_backup;
@@ -39,17 +39,17 @@ use crate::ctl::connection::client::{Client, STATUS, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::explore::{Clusters, explore};
 use crate::ctl::error::CtlError;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::input::standard_stream;
-use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::convert::checks::RESERVE_BYTES;
 use crate::migration::detect::messages::commands::restore_in;
 use crate::migration::detect::summary::DataSummary;
 use crate::model::raft_metadata::Membership;
 use crate::os::exit::Exit;
 use crate::protocol::api::responses::Member;
+use crate::redb::tables::FileRole;
 
 /// How long the summary waits for the former members to stop serving.
 const FENCING_TIME: Duration = Duration::from_secs(6);
@@ -80,7 +80,7 @@ fn warn_of_second_node(
     let name = &other.unit.name;
     let mut command = "aspenctl restore with --data-dir and --node-id".to_owned();
     if let Ok((loaded, _)) = other.launch().load(None) {
-        let Sections { node, cluster, .. } = loaded.settings;
+        let Settings { node, cluster, .. } = loaded.settings;
         let line = cluster.initial_members.get(&node.id);
         let peer = line.map_or(cluster.peer_listen.to_string(), |line| line.peer.clone());
         command = restore_in(&node.data_dir, &facts.backup, node.id, Some(&peer));
@@ -179,7 +179,7 @@ fn read_facts(own: &OwnService, from: &Path, host: &HostFacts) -> Result<Restore
 /// Also returns the clusters that serve without this machine.
 fn read_members(
     own: &OwnService,
-    settings: &Sections,
+    settings: &Settings,
     data: Option<&DataSummary>,
     backup: &Path,
 ) -> (MemberSources, Clusters) {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::members::FormerCluster;
 use crate::config::rewrite::NewSetting;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::host::facts::start::Space;
 use crate::ctl::host::plan::{FactSheet, Plan, figures};
@@ -20,7 +20,7 @@ use crate::ctl::output;
 use crate::migration::detect::summary::DataSummary;
 
 pub(super) struct RestoreFacts {
-    pub(super) settings: Sections,
+    pub(super) settings: Settings,
     pub(super) backup: PathBuf,
     pub(super) backup_keys: u64,
     pub(super) backed_up_at: Option<String>,

@@ -10,7 +10,7 @@ use crate::config::known_members::KnownMembers;
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::host::samples;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 fn facts(members: &[u64]) -> RestoreFacts {
     RestoreFacts {
@@ -19,7 +19,7 @@ fn facts(members: &[u64]) -> RestoreFacts {
         backup_keys: 2,
         backed_up_at: None,
         backup_report: serde_json::Value::Null,
-        data: Some(samples::data(Kind::Sqlite, members)),
+        data: Some(samples::data(FileKind::Sqlite, members)),
         former: FormerCluster::default(),
         other_clusters: Clusters::default(),
         space: samples::space(100),

@@ -24,7 +24,7 @@ use crate::migration::detect::summary::DataSummary;
 use crate::migration::legacy::limits::{DataShape, limits};
 use crate::model::entry::{Entry, Payload, Request};
 use crate::raft_log;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
@@ -171,8 +171,8 @@ fn shape_of(data: &DataSummary) -> DataShape {
 /// The warnings of a rollback, for a legacy node that an undo may have put on SQLite.
 pub(in crate::ctl::host) fn legacy_limits(dir: &DataDir) -> Vec<String> {
     match DataSummary::read(dir) {
-        Ok(Some(data)) if data.backend == Kind::Sqlite => {
-            let limits = limits(Kind::Sqlite, shape_of(&data));
+        Ok(Some(data)) if data.backend == FileKind::Sqlite => {
+            let limits = limits(FileKind::Sqlite, shape_of(&data));
             limits.iter().map(|limit| format!("{limit}.")).collect()
         }
         _ => Vec::new(),

@@ -24,7 +24,7 @@ use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::{DataDir, parent, with_suffix};
 use crate::migration::legacy::limits::limits;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 pub(super) fn plan(
     facts: &RollbackFacts,
@@ -232,7 +232,7 @@ fn describe_data(plan: &mut Plan, data: &DataFigures, is_member: bool) -> Result
     // The other members receive and verify the result, which takes about as long again.
     let seconds = (data.copies + u64::from(is_member)) * figures::seconds_for_copy(&data.summary);
     figures::add_downtime(&mut plan.found, seconds, "");
-    for limit in limits(Kind::Sqlite, data.shape) {
+    for limit in limits(FileKind::Sqlite, data.shape) {
         plan.warnings.push(format!("{limit}."));
     }
     plan.warnings.push(

@@ -64,7 +64,7 @@ enum MemberState {
 
 /// What a member reports.
 #[derive(Debug, Serialize, Deserialize)]
-struct MemberFacts {
+struct MemberRollbackFacts {
     state: MemberState,
     has_leader: Option<bool>,
 }
@@ -72,7 +72,7 @@ struct MemberFacts {
 pub(super) fn report_legacy_node(plan: &mut Plan, has_leader: Option<bool>) {
     let state = MemberState::Runs;
     plan.found
-        .add_fields(json!(MemberFacts { state, has_leader }));
+        .add_fields(json!(MemberRollbackFacts { state, has_leader }));
 }
 
 pub(super) fn run_on_all(
@@ -104,7 +104,7 @@ pub(super) fn run_on_all(
 
 fn has_no_leader(remotes: &RemoteHosts) -> bool {
     leader::stays_missing(|| {
-        let reports = remotes.try_dry_run::<MemberFacts>("rollback --part leader");
+        let reports = remotes.try_dry_run::<MemberRollbackFacts>("rollback --part leader");
         let reports = reports.unwrap_or_default().into_values();
         reports
             .filter_map(|report| report.found.has_leader)
@@ -114,7 +114,7 @@ fn has_no_leader(remotes: &RemoteHosts) -> bool {
 
 /// What a rollback would have said about the legacy cluster that an undo has brought back.
 pub(in crate::ctl::host) fn warnings_after_undo(remotes: &RemoteHosts) -> Vec<String> {
-    let reports = remotes.try_dry_run::<MemberFacts>("rollback --part limits");
+    let reports = remotes.try_dry_run::<MemberRollbackFacts>("rollback --part limits");
     let mut warnings = plan_of(remotes, &reports.unwrap_or_default(), "rollback").warnings;
     if has_no_leader(remotes) {
         warnings.push(format!(
@@ -137,11 +137,14 @@ pub(in crate::ctl::host) fn read_and_plan(remotes: &RemoteHosts) -> Result<Plan,
     Ok(plan(remotes, &remotes.dry_run("rollback --part check")?)?)
 }
 
-fn with_state(reports: &MemberReports<MemberFacts>, states: &[MemberState]) -> Vec<u64> {
+fn with_state(reports: &MemberReports<MemberRollbackFacts>, states: &[MemberState]) -> Vec<u64> {
     members_with(reports, |report| states.contains(&report.found.state))
 }
 
-fn plan(remotes: &RemoteHosts, reports: &MemberReports<MemberFacts>) -> Result<Plan, Refusal> {
+fn plan(
+    remotes: &RemoteHosts,
+    reports: &MemberReports<MemberRollbackFacts>,
+) -> Result<Plan, Refusal> {
     use MemberState::{HasFiles, NeedsFiles};
     let mut plan = plan_of(remotes, reports, "rollback");
     let without_files = with_state(reports, &[NeedsFiles]);
@@ -179,7 +182,7 @@ fn plan(remotes: &RemoteHosts, reports: &MemberReports<MemberFacts>) -> Result<P
 
 fn discard_step(
     remotes: &RemoteHosts,
-    reports: &MemberReports<MemberFacts>,
+    reports: &MemberReports<MemberRollbackFacts>,
 ) -> Option<ClusterStep> {
     let ids = with_state(reports, &[MemberState::HasFiles]);
     remote_step(
@@ -194,7 +197,7 @@ fn discard_step(
 /// the others discard theirs before any node starts. None has begun to swap then.
 fn begin_undo(
     remotes: &RemoteHosts,
-    reports: &MemberReports<MemberFacts>,
+    reports: &MemberReports<MemberRollbackFacts>,
 ) -> Result<Vec<Step>, CtlError> {
     let started = with_state(reports, &[MemberState::Runs]);
     if 2 * started.len() > reports.len() {
@@ -270,7 +273,7 @@ pub(super) fn plan_of_part(
     }
     let mut plan = super::plan::plan(&facts, host, None)?;
     MEMBER_FAILURE.clone_into(&mut plan.after_failure);
-    plan.found.add_fields(json!(MemberFacts {
+    plan.found.add_fields(json!(MemberRollbackFacts {
         state,
         has_leader: None
     }));
@@ -307,8 +310,8 @@ mod tests {
     use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
 
-    fn reports(states: [MemberState; 3]) -> MemberReports<MemberFacts> {
-        let mut reports = samples::reports(states.map(|state| MemberFacts {
+    fn reports(states: [MemberState; 3]) -> MemberReports<MemberRollbackFacts> {
+        let mut reports = samples::reports(states.map(|state| MemberRollbackFacts {
             state,
             has_leader: None,
         }));

@@ -9,7 +9,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::host::upgrade_record::KeptUnit;
 use crate::migration::legacy::limits::DataShape;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// What an upgrade has left, for either name of the legacy unit.
 const UPGRADED: [&str; 7] = [
@@ -26,7 +26,7 @@ type Change = fn(&mut RollbackFacts);
 
 fn to_convert(members: &[u64], free: u64) -> DataState {
     let figures = DataFigures {
-        summary: samples::data(Kind::Sqlite, members),
+        summary: samples::data(FileKind::Sqlite, members),
         copies: 1,
         space: samples::space(free),
         shape: DataShape {

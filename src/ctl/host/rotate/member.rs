@@ -1,7 +1,7 @@
 //! A member's part in a rotation.
 
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
@@ -15,7 +15,7 @@ use crate::protocol::api::responses::Member;
 /// The running node on this machine.
 pub(super) struct RotatingMember {
     pub(super) own: OwnService,
-    settings: Sections,
+    settings: Settings,
     pub(super) id: u64,
     pub(super) credential: Credential,
     /// Its present values.

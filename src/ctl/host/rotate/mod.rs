@@ -58,7 +58,7 @@ pub(crate) struct RotateOptions {
 
 /// What a member reports.
 #[derive(Serialize, Deserialize)]
-struct MemberFacts {
+struct MemberRotationFacts {
     values: Fingerprints,
     new_token: Option<String>,
 }
@@ -140,7 +140,8 @@ fn plan_for_all(
     if let Some(holder) = holder_of_new_token(credential, &member.pair, &states) {
         let mut remote = remotes.clone();
         remote.hosts.retain(|id, _| *id == holder);
-        let reports = remote.dry_run::<MemberFacts>(&format!("{arguments} --send-new-token"))?;
+        let reports =
+            remote.dry_run::<MemberRotationFacts>(&format!("{arguments} --send-new-token"))?;
         pending = reports[&holder].found.new_token.as_deref().map(Secret::new);
     }
     let mut plan = describe(member, is_finish, pending.as_ref());
@@ -163,7 +164,7 @@ fn states_of(
     remotes: &RemoteHosts,
     arguments: &str,
 ) -> Result<BTreeMap<u64, Fingerprints>, CtlError> {
-    let reports: MemberReports<MemberFacts> = remotes.dry_run(arguments)?;
+    let reports: MemberReports<MemberRotationFacts> = remotes.dry_run(arguments)?;
     Ok(reports
         .into_iter()
         .map(|(id, report)| (id, report.found.values))
@@ -185,7 +186,7 @@ fn run_as_member(options: &RotateOptions, id: u64, json: bool) -> Result<bool, C
     )?;
     let mut plan = Plan::default();
     let second = member.pair.second.as_ref();
-    let mut found = MemberFacts {
+    let mut found = MemberRotationFacts {
         values: Fingerprints::of(credential, &member.pair),
         new_token: None,
     };

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::NewSetting;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::host::cluster::{credentials, host_of, http_of, listen_address};
@@ -38,7 +38,7 @@ impl MemberSetup {
         id: u64,
         listen: SocketAddr,
         service: &PackagedService,
-        present: Option<&Sections>,
+        present: Option<&Settings>,
     ) -> Result<Self, CtlError> {
         let peer = &file.members[&id].peer;
         let mut settings = vec![
@@ -119,7 +119,7 @@ pub(in crate::ctl::host) fn require_no_override(
 /// The lines of `file` that the configuration needs. A node that lists its cluster already learns of new
 /// members from that cluster, and is not restarted for them. A member that has replaced another at the
 /// same address stays listed under the former id.
-fn initial_members(file: &ClusterFile, present: Option<&Sections>) -> Vec<NewSetting> {
+fn initial_members(file: &ClusterFile, present: Option<&Settings>) -> Vec<NewSetting> {
     let listed = present
         .map(|settings| settings.cluster.initial_members.clone())
         .unwrap_or_default();
@@ -147,7 +147,7 @@ pub(in crate::ctl::host) fn initial_member(file: &ClusterFile, id: u64) -> [NewS
 
 /// Whether the API has a certificate in another file than the generated one, or in its place.
 pub(in crate::ctl::host) fn has_own_certificate(
-    settings: &Sections,
+    settings: &Settings,
     service: &PackagedService,
 ) -> bool {
     settings.http.tls().is_some_and(|(path, _)| {

@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use super::aside::SET_ASIDE;
 use super::running::{POLL_INTERVAL, require_running, stop};
 use super::{FileStep, files};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
@@ -36,7 +36,7 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(in crate::ctl::host) struct ExpectedNode {
     pub(crate) unit: String,
-    pub(crate) settings: Sections,
+    pub(crate) settings: Settings,
     /// With it, the node must serve from SQLite.
     pub(crate) data: Option<ExpectedData>,
 }
@@ -133,7 +133,7 @@ fn in_network_of<T>(pid: i32, work: impl FnOnce() -> T) -> std::io::Result<T> {
     Ok(result)
 }
 
-fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
+fn await_sqlite(unit: &str, settings: &Settings) -> Result<(), CtlError> {
     let client = Client::of_node(settings)?;
     let endpoint = &client.endpoints()[0];
     if durable::exists(&DataDir::new(&settings.node.data_dir).live_migration_unfinished()) {

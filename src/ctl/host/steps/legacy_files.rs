@@ -41,7 +41,7 @@ use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::progress::{Control, NoObserver};
 use crate::model::raft_metadata::Membership;
 use crate::os::exit::Exit;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 const WORK: &str = "rollback-unfinished";
@@ -152,7 +152,7 @@ fn write_legacy_files(
     let request = Conversion {
         source,
         target: &target,
-        target_kind: Kind::Sqlite,
+        target_kind: FileKind::Sqlite,
         for_legacy: true,
         backup: None,
         extra_bytes: 0,

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::running::require_running;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
@@ -27,7 +27,7 @@ pub(in crate::ctl::host) enum ClusterStep {
     AddMember {
         access: ClusterAccess,
         unit: String,
-        settings: Box<Sections>,
+        settings: Box<Settings>,
         peer: String,
         role: Option<Role>,
     },
@@ -90,7 +90,7 @@ impl fmt::Display for ClusterStep {
 fn add_member(
     access: &ClusterAccess,
     unit: &str,
-    settings: &Sections,
+    settings: &Settings,
     peer: &str,
     role: Option<Role>,
 ) -> Result<(), CtlError> {

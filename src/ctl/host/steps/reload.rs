@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::running::POLL_INTERVAL;
 use crate::config::LoadedConfig;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Secret;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
@@ -83,9 +83,9 @@ pub(in crate::ctl::host) fn serves_other_certificate(service: &PackagedService) 
 #[derive(Debug)]
 pub(in crate::ctl::host) struct ExpectedCredentials {
     pub(crate) unit: String,
-    pub(crate) settings: Sections,
+    pub(crate) settings: Settings,
     /// Its settings before the command. It must refuse the credentials that only these have.
-    pub(crate) former: Option<Sections>,
+    pub(crate) former: Option<Settings>,
 }
 
 impl ExpectedCredentials {

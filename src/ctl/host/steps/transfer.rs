@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::{aside, files, legacy_files};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::detect::summary::DataSummary;
+use crate::redb::tables::FileRole;
 
 /// How far a stopped member has come.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::member::MemberFacts;
+use super::member::MemberUpgradeFacts;
 use super::stage::{is_disturbed, require_usable_config};
 use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
@@ -196,9 +196,9 @@ pub(super) fn without_id(
     }
     let mut plan = without_candidate(facts, done.map(|record| record.legacy.unit.as_str()))?;
     let port = done.map(|record| record.listen.port());
-    plan.found.add_fields(json!(MemberFacts {
+    plan.found.add_fields(json!(MemberUpgradeFacts {
         port,
-        ..MemberFacts::default()
+        ..MemberUpgradeFacts::default()
     }));
     Ok(plan)
 }

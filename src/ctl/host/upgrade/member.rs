@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::{is_local, listen_address, port_of, with_port};
@@ -22,7 +22,7 @@ use crate::protocol::api::requests::Role;
 
 /// What a member reports to `--via`. One that has no legacy node reports at most its port.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct MemberFacts {
+pub(super) struct MemberUpgradeFacts {
     pub(super) port: Option<u16>,
     /// Whether no upgrade has begun there.
     pub(super) is_new: bool,
@@ -125,7 +125,7 @@ pub(super) fn describe(
     if record.member.is_some() {
         sheet.add("cluster", &text, json!({}));
     }
-    sheet.add_fields(json!(MemberFacts {
+    sheet.add_fields(json!(MemberUpgradeFacts {
         port: Some(record.listen.port()),
         is_new,
         running,
@@ -151,7 +151,7 @@ pub(super) fn leave_steps(record: &UpgradeRecord, file: &ClusterFile) -> [Step; 
 pub(super) fn add_step(
     record: &UpgradeRecord,
     file: &ClusterFile,
-    settings: &Sections,
+    settings: &Settings,
 ) -> ClusterStep {
     ClusterStep::AddMember {
         access: ClusterAccess::to_all(file),

@@ -195,7 +195,8 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
         [Upgradable::OnRedb(found)] => {
             let mut plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
             if options.with_others {
-                plan.found.add_fields(json!(member::MemberFacts::default()));
+                plan.found
+                    .add_fields(json!(member::MemberUpgradeFacts::default()));
             }
             let summary =
                 || to_sqlite::summary(found, prepared_unit::rollback_command(found, &host));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::member::MemberFacts;
+use super::member::MemberUpgradeFacts;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -23,7 +23,7 @@ pub(super) fn run_on_all(
     json: bool,
 ) -> Result<bool, CtlError> {
     let arguments = reports::upgrade_arguments(is_live);
-    let reports: MemberReports<MemberFacts> = RemoteHosts::of_file(template, &file)
+    let reports: MemberReports<MemberUpgradeFacts> = RemoteHosts::of_file(template, &file)
         .dry_run(arguments)
         .map_err(with_advice_for_lost_members)?;
     reports::take_ports(&mut file, |id| reports[&id].found.port);
@@ -59,7 +59,7 @@ fn with_advice_for_lost_members(mut error: CtlError) -> CtlError {
 fn plan(
     remotes: &RemoteHosts,
     file: &ClusterFile,
-    reports: &MemberReports<MemberFacts>,
+    reports: &MemberReports<MemberUpgradeFacts>,
     arguments: &str,
 ) -> Result<Plan, Refusal> {
     require_fitting_members(remotes, reports)?;
@@ -111,7 +111,7 @@ fn undo(remotes: &RemoteHosts, access: &ClusterAccess) -> Result<Vec<Step>, CtlE
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.
 fn require_fitting_members(
     remotes: &RemoteHosts,
-    reports: &MemberReports<MemberFacts>,
+    reports: &MemberReports<MemberUpgradeFacts>,
 ) -> Result<(), Refusal> {
     let lost = members_with(reports, |report| report.found.has_lost_writes);
     let facts = reports.values().map(|report| &report.found);
@@ -144,10 +144,10 @@ mod tests {
     use crate::ctl::host::plan::step_names::{names, undone};
     use crate::ctl::host::samples;
 
-    type Change = fn(&mut [MemberFacts; 3]);
+    type Change = fn(&mut [MemberUpgradeFacts; 3]);
 
     fn plan_for(change: Change) -> Result<Plan, Refusal> {
-        let mut found = [10, 20, 30].map(|applied| MemberFacts {
+        let mut found = [10, 20, 30].map(|applied| MemberUpgradeFacts {
             port: Some(8080),
             is_new: true,
             running: true,
@@ -179,7 +179,7 @@ mod tests {
             (|all| all[0].has_lost_writes = true, "[2, 3] up; [1] up", 2),
             (|all| all[1].running = false, "[1, 2, 3] up", 0),
             (|all| all[1].is_new = false, "[1, 2, 3] up", 0),
-            (|all| all[1] = MemberFacts::default(), "[1, 3] up", 0),
+            (|all| all[1] = MemberUpgradeFacts::default(), "[1, 3] up", 0),
         ];
         for (change, remote, undone_steps) in cases {
             let plan = plan_for(change).unwrap();

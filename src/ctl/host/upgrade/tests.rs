@@ -18,7 +18,7 @@ use crate::fs::durable::system_files::FileOwner;
 use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
 use crate::protocol::api::requests::Role;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 const CONFIG: &str = "/etc/aspen/config.toml";
 const CONFIG_ASIDE: &str = "/etc/aspen/config.toml.before-upgrade";
@@ -51,7 +51,7 @@ fn untouched(record: &str) -> UpgradeFacts {
         shadowing_paths: vec![LEGACY_PROGRAM.into()],
         template: LegacyTemplate::default(),
         is_unit_linked: false,
-        data: Some(samples::data(Kind::Redb, &[1])),
+        data: Some(samples::data(FileKind::Redb, &[1])),
         is_swapping: false,
         start: Some(StartFacts::default()),
         record,
@@ -262,7 +262,7 @@ fn the_started_node_must_serve_the_data_that_was_found() {
 fn a_node_that_would_not_start_is_refused() {
     let cases: [(Change, Exit, &str); 3] = [
         (
-            |facts| facts.data = Some(samples::data(Kind::Redb, &[1, 2])),
+            |facts| facts.data = Some(samples::data(FileKind::Redb, &[1, 2])),
             Exit::Config,
             "one of 2 members",
         ),
@@ -302,7 +302,7 @@ fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
         files_that_choose_redb: vec!["/etc/default/aspen-node".into()],
         config_change: None,
         settings: samples::config("").settings,
-        data: Some(samples::data(Kind::Redb, &[1])),
+        data: Some(samples::data(FileKind::Redb, &[1])),
         start: Some(StartFacts::default()),
     };
     assert_steps(

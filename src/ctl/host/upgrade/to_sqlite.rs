@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::sections::Sections;
+use crate::config::sections::Settings;
 use crate::config::values::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
@@ -27,7 +27,7 @@ pub(super) struct RedbNodeFacts {
     pub(super) files_that_choose_redb: Vec<PathBuf>,
     pub(super) config_change: Option<ConfigChange>,
     /// After these changes.
-    pub(super) settings: Sections,
+    pub(super) settings: Settings,
     pub(super) data: Option<DataSummary>,
     /// `None` if the node has begun to migrate, and needs no restart.
     pub(super) start: Option<StartFacts>,

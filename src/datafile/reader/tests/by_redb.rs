@@ -9,7 +9,7 @@ use redb2::ReadableTable as _;
 
 use crate::datafile::reader::identify;
 use crate::os::panics;
-use crate::redb::overlay::Overlay;
+use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::tables;
 
 macro_rules! rows {
@@ -23,7 +23,7 @@ macro_rules! rows {
     }};
     ($path:expr, $table:expr, $key:ty, $value:ty, $own:expr) => {{
         let (file, identity) = identify($path).ok()?;
-        let overlay = Overlay::new(file, Arc::default()).unwrap();
+        let overlay = ReadOnlyOverlay::new(file, Arc::default()).unwrap();
         let rows = panics::contained(|| match identity.is_legacy() {
             true => rows!(@redb2, overlay, $table, $key, $value, $own),
             false => rows!(@redb, overlay, $table, $key, $value, $own),

@@ -61,7 +61,7 @@ fn count_rolled_back(path: &Path, (mut before, after): (Vec<u8>, Vec<u8>)) -> us
             ] {
                 match source {
                     Ok(source) => assert!(scan(&source).unwrap() == recovered, "{at}"),
-                    Err(SourceError::LastCommitDamaged { .. }) => {
+                    Err(SourceError::LastCommitCorrupt { .. }) => {
                         assert!(recovered != newest, "{at}")
                     }
                     Err(error) => panic!("{at}: {error:?}"),
@@ -101,8 +101,9 @@ fn the_command_of_the_refusal_gives_the_rows_that_redb_would_recover() {
         std::fs::write(path, torn).unwrap();
         let recovered = by_redb::pairs(path).unwrap();
         let refusal = checked(path, FileRole::StateMachine).unwrap_err();
-        assert!(matches!(refusal, SourceError::LastCommitDamaged { .. }));
-        let command = crate::migration::detect::messages::commands::drop_commit_command(path).unwrap();
+        assert!(matches!(refusal, SourceError::LastCommitCorrupt { .. }));
+        let command =
+            crate::migration::detect::messages::commands::drop_commit_command(path).unwrap();
         let ran = std::process::Command::new("sh")
             .args(["-c", &command])
             .output();
@@ -176,7 +177,7 @@ proptest::proptest! {
             let recovered = by_redb::pairs(&path).unwrap();
             match open_live(&path) {
                 Ok(source) => assert!(scan(&source).unwrap() == recovered),
-                Err(SourceError::LastCommitDamaged { .. }) => assert!(recovered != newest),
+                Err(SourceError::LastCommitCorrupt { .. }) => assert!(recovered != newest),
                 Err(error) => panic!("{error:?}"),
             }
         }

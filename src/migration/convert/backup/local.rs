@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::{free_name, list};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::migration::history;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::sqlite::vfs::page_checksum;
 
 /// A backup in the data directory.
@@ -67,7 +67,7 @@ pub(crate) fn keep_former_database(
 fn lacks_page_checksums(path: &Path) -> bool {
     let mut header = [0; 100];
     durable::open(path).is_ok_and(|file| {
-        Kind::of(&file).is_ok_and(|kind| kind == Kind::Sqlite)
+        FileKind::of(&file).is_ok_and(|kind| kind == FileKind::Sqlite)
             && file.read_exact_at(&mut header, 0).is_ok()
             && !page_checksum::is_kept(&header)
     })

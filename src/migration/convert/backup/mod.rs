@@ -1,9 +1,9 @@
 //! The source's backup: bit-identical, durable, one for each source.
 //! `retention` removes old ones, and `local` finds the one that a repair would use.
-//! It uses `error`, `progress` and `original_file`.
+//! It uses `error`, `progress` and `source_file`.
 
 pub(crate) mod local;
-pub mod retention;
+pub(crate) mod retention;
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -16,7 +16,7 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
-use super::original_file::Original;
+use super::source_file::SourceFile;
 use crate::config::values::BackupKind;
 use crate::datafile::reader::{Identity, identify};
 use crate::fs::durable::{self, COPY_CHUNK, DurableError};
@@ -26,7 +26,7 @@ use crate::migration::MigrationError;
 use crate::migration::error::step::BackupError;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::{seccomp, throttle};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
 /// The guide's `date +%Y%m%d-%H%M%S`, in UTC.
@@ -46,7 +46,7 @@ pub struct Backup {
 impl Backup {
     /// Whether the path still names the same file that was made or found.
     #[must_use]
-    pub fn is_present(&self) -> bool {
+    pub(crate) fn is_present(&self) -> bool {
         self.handle.is_at(&self.path).unwrap_or(false)
     }
 
@@ -66,7 +66,7 @@ impl Backup {
 
     /// Whether the backup can be removed without loss: `original` still has its name, and the same
     /// content as the backup. If not, the backup may be the only copy of that content.
-    pub(crate) fn is_redundant(&self, original: &Original) -> bool {
+    pub(crate) fn is_redundant(&self, original: &SourceFile) -> bool {
         let is_link = self.handle.is_same(original.handle());
         original.is_at_its_path().unwrap_or(false) && (is_link || original.check_content().is_ok())
     }
@@ -75,7 +75,7 @@ impl Backup {
     ///
     /// # Errors
     /// When it cannot be removed.
-    pub fn discard(&self) -> Result<(), DurableError> {
+    pub(crate) fn discard(&self) -> Result<(), DurableError> {
         if self.is_present() {
             durable::remove(&self.path)?;
             durable::fsync_parent(&self.path)?;
@@ -89,13 +89,13 @@ impl Backup {
 pub(crate) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     let (file, identity) = identify(path).ok()?;
     let handle = ExaminedFile::new(file).ok()?;
-    let is_redb = identity.kind == Kind::Redb;
+    let is_redb = identity.kind == FileKind::Redb;
     (is_redb && handle.is_at(path).ok()?).then_some((handle, identity))
 }
 
 /// Finds a backup of `source` whose header matches `fingerprint`.
 #[must_use]
-pub fn with_fingerprint(source: &Path, fingerprint: &str) -> Option<PathBuf> {
+pub(crate) fn with_fingerprint(source: &Path, fingerprint: &str) -> Option<PathBuf> {
     let mut backups = list(source).ok()?.into_iter().map(|(_, path)| path);
     backups
         .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
@@ -130,7 +130,7 @@ fn stamp_of(source: &Path, candidate: &Path) -> Option<OffsetDateTime> {
 ///
 /// # Errors
 /// When the directory cannot be read.
-pub fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
+pub(crate) fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
     let dir = durable::parent(source);
     let read_error = |error| BackupError::Read {
         path: dir.to_owned(),
@@ -164,14 +164,14 @@ pub(crate) fn free_name(source: &Path, mut at: OffsetDateTime) -> PathBuf {
 
 /// Bytes of a file on disk, holes not counted.
 #[must_use]
-pub fn allocated_bytes(metadata: &Metadata) -> u64 {
+pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
     (metadata.blocks() * 512).min(metadata.len())
 }
 
 /// Bytes that a new backup of `source` will take on disk. A copy counts in full: a reflink needs no
 /// space, but the file system may refuse it.
 #[must_use]
-pub fn estimate_bytes(kind: Option<BackupKind>, source: &Path, metadata: &Metadata) -> u64 {
+pub(crate) fn estimate_bytes(kind: Option<BackupKind>, source: &Path, metadata: &Metadata) -> u64 {
     match kind {
         None | Some(BackupKind::Link) => 0,
         Some(BackupKind::Auto) if can_be_linked(source, metadata) => 0,
@@ -200,8 +200,8 @@ fn can_be_linked(source: &Path, metadata: &Metadata) -> bool {
 /// # Errors
 /// When the backup cannot be made, `control` says to stop, or `cancelled` is set. No partial file
 /// is left then.
-pub fn make(
-    original: &Original,
+pub(crate) fn make(
+    original: &SourceFile,
     kind: BackupKind,
     at: OffsetDateTime,
     control: &Control<'_>,
@@ -248,7 +248,7 @@ pub fn make(
 
 /// Makes `path` a hard link to the original. From now on, nothing may write to the original,
 /// because a write would also change the backup.
-fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
+fn link(original: &SourceFile, path: &Path) -> Result<ExaminedFile, BackupError> {
     let file = original.handle().file();
     // An operator may have copied the original into place a moment ago, so its content may not be
     // durable yet.
@@ -261,7 +261,7 @@ fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
 /// Makes the backup by the first method that works: a reflink, a hard link (only with `Auto`), a
 /// copy of the bytes.
 fn copy_or_link(
-    original: &Original,
+    original: &SourceFile,
     kind: BackupKind,
     path: &Path,
     control: &Control<'_>,
@@ -319,7 +319,7 @@ fn into_handle(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, Back
 /// # Errors
 /// When the directory cannot be read, the backup cannot be made durable, or `stopped` says so.
 pub(crate) fn find(
-    original: &Original,
+    original: &SourceFile,
     control: &Control<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<Option<Backup>, BackupError> {

@@ -10,7 +10,7 @@ use crate::migration::error::step::BackupError;
 
 /// A backup is kept at least this long after the time stamp in its name. The guide advises 7 days.
 /// One day is added because stamps are read as UTC, and those of manual backups are in local time.
-pub const KEEP_AT_LEAST: Duration = Duration::days(8);
+pub(crate) const KEEP_AT_LEAST: Duration = Duration::days(8);
 
 /// Removes all but the `keep` newest backups of `source`, and calls `on_removed` after each
 /// removal. Never removes:
@@ -23,7 +23,7 @@ pub const KEEP_AT_LEAST: Duration = Duration::days(8);
 /// # Errors
 /// When the directory cannot be read or synced, or a file cannot be removed. Some backups may have
 /// been removed by then.
-pub fn prune(
+pub(crate) fn prune(
     source: &Path,
     keep: u32,
     current: &str,

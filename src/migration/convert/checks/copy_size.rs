@@ -1,7 +1,7 @@
 //! The disk space of a copy, from the lengths of its rows.
 
 use super::{FIXED_REDB_BYTES, Problem};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::sqlite::vfs::page_checksum::RESERVED_BYTES;
 use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
 
@@ -34,11 +34,11 @@ pub(super) struct CopySize {
 
 impl CopySize {
     /// Adds the next row in key order. Returns a problem if the backend `kind` cannot hold the row.
-    pub(super) fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
+    pub(super) fn add_row(&mut self, kind: FileKind, key: &str, value: &str) -> Option<Problem> {
         let bytes = (key.len() + value.len()) as u64;
         self.add(key.len() as u64, bytes);
         let number = self.rows;
-        let is_huge = kind == Kind::Sqlite && bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES;
+        let is_huge = kind == FileKind::Sqlite && bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES;
         is_huge.then_some(Problem::HugeRow { number, bytes })
     }
 
@@ -91,9 +91,9 @@ impl CopySize {
     }
 
     /// The size of the copy in the backend `kind`.
-    pub(super) fn bytes(&self, kind: Kind) -> u64 {
+    pub(super) fn bytes(&self, kind: FileKind) -> u64 {
         match kind {
-            Kind::Sqlite => self.sqlite_bytes(),
+            FileKind::Sqlite => self.sqlite_bytes(),
             _ => self.redb_bytes + FIXED_REDB_BYTES,
         }
     }

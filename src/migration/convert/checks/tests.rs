@@ -18,7 +18,7 @@ use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
 fn to_sqlite(target: &Path, extra_bytes: u64) -> PlannedWrites<'_> {
     PlannedWrites {
         target,
-        kind: Kind::Sqlite,
+        kind: FileKind::Sqlite,
         backup: None,
         extra_bytes,
         files_to_retire: &[],
@@ -227,7 +227,7 @@ proptest! {
         value in prop_oneof![0..8_usize, length()],
         is_legacy: bool,
         (kind, for_legacy) in prop::sample::select(vec![
-            (Kind::Sqlite, false), (Kind::Sqlite, false), (Kind::Redb, false), (Kind::Redb, true),
+            (FileKind::Sqlite, false), (FileKind::Sqlite, false), (FileKind::Redb, false), (FileKind::Redb, true),
         ]),
     ) {
         let dir = common::memory::quick_dir();
@@ -259,7 +259,7 @@ proptest! {
         let copy = convert(&request, &control).unwrap().handle_of_copy().unwrap();
         let taken = backup::allocated_bytes(&copy.metadata().unwrap());
         // A SQLite copy needs little of the fixed part, which would hide an error in these few rows.
-        let unused = if kind == Kind::Sqlite { FIXED_BYTES - (64 << 10) } else { 0 };
+        let unused = if kind == FileKind::Sqlite { FIXED_BYTES - (64 << 10) } else { 0 };
         prop_assert!(taken <= measured - unused, "{taken} of {measured}");
         // Regression: giving up a live migration asked for four times its result.
         let for_rows = measured.saturating_sub(FIXED_BYTES + FIXED_REDB_BYTES);
@@ -276,7 +276,7 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
     let most = |backup, extra_bytes| {
         let planned = PlannedWrites {
             target: &target,
-            kind: Kind::Sqlite,
+            kind: FileKind::Sqlite,
             backup,
             extra_bytes,
             files_to_retire: &[],

@@ -12,7 +12,7 @@ use crate::datafile::reader::{Identity, identify};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::history::Record;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read::{SqliteError, SqliteReader, hot_journal};
 use crate::sqlite::{self, OpenError};
@@ -207,8 +207,10 @@ pub(crate) fn identify_log(path: &Path) -> Result<Option<Identity>, InspectError
 fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     let (_, identity) = identify(path)?;
     match identity.kind {
-        Kind::Redb => Ok(identity),
-        _ => Err(InspectError::Redb(SourceError::SqliteForRedb(path.to_owned()))),
+        FileKind::Redb => Ok(identity),
+        _ => Err(InspectError::Redb(SourceError::SqliteForRedb(
+            path.to_owned(),
+        ))),
     }
 }
 

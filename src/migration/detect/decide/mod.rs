@@ -1,5 +1,5 @@
 //! Lists the state machines on disk, and decides which one holds the data. It changes nothing.
 //! It uses only `history`.
 
-pub mod inspect;
-pub mod table;
+pub(crate) mod inspect;
+pub(crate) mod table;

@@ -5,9 +5,7 @@ use std::cell::OnceCell;
 use std::path::Path;
 
 use super::corrupt_records;
-use crate::telemetry::Chain;
 use super::data_files::DataFiles;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::{InvalidLogState, StoredLog};
@@ -20,9 +18,11 @@ use crate::model::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING
 use crate::model::raft_metadata::{self, LogId, Membership};
 use crate::os::exit::Exit;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
+use crate::telemetry::Chain;
 
 /// What the two files hold, at the commits that redb would recover.
 #[derive(Default)]
@@ -128,7 +128,7 @@ impl ContentsReader {
         if let Some(state) = &self.state {
             contents.state = state.metadata_without_ttls()?;
             contents.state_commit = state.commit();
-            if state.identity().kind == Kind::Redb {
+            if state.identity().kind == FileKind::Redb {
                 contents.keys_in_redb = state.rows()?;
             }
             // Rows that cannot be counted are not missing.

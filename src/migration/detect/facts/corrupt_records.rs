@@ -7,22 +7,22 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::model::checksum::{CHECKSUM, Checksum, RowSum};
+use crate::model::checksum::{CHECKSUM, RowChecksum, RowSum};
 use crate::model::log_records::COMMITTED_MEMBERSHIP;
 use crate::model::raft_metadata::{self, LogId};
 use crate::redb::header::Header;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
 
 /// Fails if `state` can be read, but no node could run on it. This needs no checksum.
 pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
-    if state.identity().kind == Kind::Sqlite {
+    if state.identity().kind == FileKind::Sqlite {
         require_write_version(state)?;
     } else {
         require_redb_header(state)?;
@@ -95,7 +95,7 @@ pub(super) fn is_contradicted(metadata: &Metadata, log: &StoredLog, fit: &LogAnd
 /// The entry at which the checksum was stored, if the state machine names another as its last, and
 /// cannot go on from that.
 pub(super) fn disputed_position(metadata: &Metadata, fit: &LogAndState) -> Option<LogId> {
-    let position = Checksum::position_in(metadata.records.get(CHECKSUM)?)?;
+    let position = RowChecksum::position_in(metadata.records.get(CHECKSUM)?)?;
     let cannot_go_on =
         fit.applied.is_none() || fit.position_mismatch().is_some() || fit.differing_entry.is_some();
     (cannot_go_on && fit.applied != Some(position)).then_some(position)
@@ -113,7 +113,7 @@ pub(super) fn require_rows_changed_since(
         rows += RowSum::idempotent(index, key, record);
         Ok(())
     })?;
-    let found = Checksum::whole(Some(position), metadata.sum_with(rows));
+    let found = RowChecksum::whole(Some(position), metadata.sum_with(rows));
     if metadata.records.get(CHECKSUM) != Some(&found.encode()) {
         return Ok(());
     }
@@ -123,7 +123,7 @@ pub(super) fn require_rows_changed_since(
 
 /// Reads all rows, and compares them with their checksum.
 pub(super) fn ensure_intact_rows(state: &mut Source) -> Result<(), SourceError> {
-    if state.identity().kind == Kind::Sqlite {
+    if state.identity().kind == FileKind::Sqlite {
         return state.check_integrity(FileRole::StateMachine);
     }
     state.require_checksum(sum_of_pairs(state)?).map(drop)

@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 
 use crate::config::values::Backend;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{Source, identify};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -13,7 +12,8 @@ use crate::migration::detect::decide::table::{Decision, StartRefusal, decide};
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::detect::start_problem::StartProblem;
 use crate::model::raft_metadata::LogId;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 
 /// The files of a start, under the names that they have now.
 #[derive(Debug)]
@@ -130,7 +130,7 @@ fn find_state_machines(
 
 /// Whether `path` is a SQLite database, whatever its name.
 fn is_sqlite(path: &Path) -> bool {
-    identify(path).is_ok_and(|(_, identity)| identity.kind == Kind::Sqlite)
+    identify(path).is_ok_and(|(_, identity)| identity.kind == FileKind::Sqlite)
 }
 
 /// The Raft log that belongs to the state machine `state`; the usual name if there is none.
@@ -154,7 +154,7 @@ pub(crate) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
     // Two histories can have the same positions. So the log of the backend that wrote the state
     // machine comes first. A database with a record was written by a migration from redb.
     let is_of_legacy_sqlite = state.is_some_and(|state| {
-        state.identity().kind == Kind::Sqlite && matches!(state.newest_record(), Ok(None))
+        state.identity().kind == FileKind::Sqlite && matches!(state.newest_record(), Ok(None))
     });
     let mut logs = vec![usual.clone(), other];
     if is_of_legacy_sqlite {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::datafile::reader::Source;
 use crate::fs::durable::{self, has_node_data};
 use crate::fs::names::{self, DataDir};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 use crate::sqlite;
 
 /// The most names of a directory that are examined, and the most subdirectories that are listed.
@@ -43,7 +43,7 @@ pub(crate) struct PriorData {
 /// A file that holds a state machine with data.
 pub(crate) struct StateFile {
     pub(crate) path: PathBuf,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FileKind,
     /// The index of its last applied entry.
     pub(crate) applied: Option<u64>,
     pub(crate) cluster: Option<String>,
@@ -201,7 +201,7 @@ pub(crate) fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
         return None;
     }
     let kind = source.identity().kind;
-    let is_backup = kind == Kind::Sqlite && sqlite::backup::is_marked(source.file()).ok()?;
+    let is_backup = kind == FileKind::Sqlite && sqlite::backup::is_marked(source.file()).ok()?;
     Some(StateFile {
         path,
         kind,

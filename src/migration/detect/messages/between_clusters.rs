@@ -51,14 +51,14 @@ pub(super) fn choices(
 mod tests {
     use super::*;
     use crate::protocol::advice::{NodeState, next_step};
-    use crate::rows::kind::Kind;
+    use crate::rows::kind::FileKind;
 
     #[test]
     fn the_latest_file_of_each_cluster_is_listed() {
         let found = [(Some("a"), 5), (None, 1), (Some("a"), 7), (Some("b"), 6)];
         let files = found.map(|(cluster, index)| StateFile {
             path: format!("{index}.db").into(),
-            kind: Kind::Sqlite,
+            kind: FileKind::Sqlite,
             applied: Some(index),
             cluster: cluster.map(str::to_owned),
             has_other_members: false,

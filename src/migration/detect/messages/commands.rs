@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use crate::fs::names::{self, DataDir};
-use crate::redb::header::Header;
 use crate::fs::shell_quote::COPY;
 use crate::fs::{durable, shell_quote};
 use crate::input::address::is_address;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::NodeFiles;
+use crate::redb::header::Header;
 
 /// The command that begins a new cluster with a node's own state machine.
 pub(crate) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {

@@ -5,10 +5,9 @@
 
 use std::path::Path;
 
-use super::commands::{restore_in, set_files_aside, set_node_aside};
 use super::commands::drop_commit_command;
+use super::commands::{restore_in, set_files_aside, set_node_aside};
 use super::{between_clusters, restored};
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::{Source, legacy_node_ids};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -26,9 +25,10 @@ use crate::protocol::advice::{
     BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
 };
 use crate::redb::check::CommitChoice;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
-use crate::sqlite::read::SqliteError;
 use crate::sqlite::OpenError;
+use crate::sqlite::read::SqliteError;
 use crate::telemetry::Chain;
 
 /// The message of `error`, with the next step if it has found a corrupt file.
@@ -49,7 +49,7 @@ fn explain_with(error: &MigrationError, advise: fn(&str, &Path) -> String) -> St
         return finding;
     };
     let text = advise(&finding, path);
-    if let Some(SourceError::LastCommitDamaged { .. }) = error.source_error()
+    if let Some(SourceError::LastCommitCorrupt { .. }) = error.source_error()
         && let Some(drop_commit) = drop_commit_command(path)
     {
         return format!(
@@ -158,7 +158,7 @@ pub(super) fn state_without(path: &Path) -> NodeState {
 }
 
 fn corrupt_file(error: &MigrationError) -> Option<&Path> {
-    if error.exit() != Exit::Data || error.is_set_back() {
+    if error.exit() != Exit::Data || error.has_lost_writes() {
         return None;
     }
     match error {
@@ -186,12 +186,12 @@ pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
         SourceError::SqliteForRedb(path)
         | SourceError::NotADatabase { path, .. }
         | SourceError::Header { path, .. }
-        | SourceError::Damaged { path, .. }
-        | SourceError::LastCommitDamaged { path, .. }
+        | SourceError::Corrupt { path, .. }
+        | SourceError::LastCommitCorrupt { path, .. }
         | SourceError::CorruptRows { path, .. }
         | SourceError::Record {
             path,
-            source: RecordError::Damaged { .. },
+            source: RecordError::Corrupt { .. },
         } => Some(path),
         _ => None,
     }
@@ -203,7 +203,9 @@ pub(crate) fn corrupt_database(error: &OpenError) -> Option<&Path> {
         OpenError::Sqlite { path, .. }
         | OpenError::NoTable { path, .. }
         | OpenError::Empty(path) => Some(path),
-        OpenError::Foreign { path, remedy: None, .. } => Some(path),
+        OpenError::Foreign {
+            path, remedy: None, ..
+        } => Some(path),
         _ => None,
     }
 }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 
 use super::commands::set_database_aside;
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -17,6 +16,7 @@ use crate::migration::detect::decide::inspect::Inventory;
 use crate::migration::detect::decide::table::StartRefusal;
 use crate::migration::error::Refused;
 use crate::model::rfc3339;
+use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
 
 /// Explains `refusal`. Reads, but changes nothing.

@@ -18,7 +18,7 @@ use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::ForeignData;
 use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -237,7 +237,7 @@ fn backup_file(origin: &BackupOrigin) -> Option<StateFile> {
     }
     Some(StateFile {
         path,
-        kind: Kind::Sqlite,
+        kind: FileKind::Sqlite,
         applied: origin.last_applied,
         cluster: origin.cluster_id.clone(),
         has_other_members: origin.has_other_members,
@@ -265,7 +265,7 @@ pub(super) fn purged_log(
     let state = match (files.iter().find(fits), own_log(dir.path())) {
         (Some(file), log) => NodeState::Missing(MissingData::CopyFitsLog {
             file: file.path.display().to_string(),
-            put_back: if log.is_some() && file.kind == Kind::Sqlite {
+            put_back: if log.is_some() && file.kind == FileKind::Sqlite {
                 format!(
                     "{} --from {}",
                     shell_quote::repair(dir.path()),
@@ -351,7 +351,7 @@ fn data_without_log(dir: &DataDir, prior_data: &PriorData, node: &ConfiguredNode
 pub(super) fn put_back(file: &StateFile, dir: &DataDir) -> String {
     let state = match file.kind {
         // A start gives a legacy database of that name its proper one.
-        Kind::Sqlite if !file.path.ends_with(names::STATE_MACHINE_REDB) => dir.sqlite(),
+        FileKind::Sqlite if !file.path.ends_with(names::STATE_MACHINE_REDB) => dir.sqlite(),
         _ => dir.redb(),
     };
     let name_of = |path: &Path| {

@@ -104,7 +104,7 @@ pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode)
             )
         }
         StartProblem::LogMissing { members, files } => log_mismatch::log_missing(&members, &files),
-        StartProblem::SetBack {
+        StartProblem::LostWrites {
             invalid_state,
             peer,
             files,
@@ -185,7 +185,7 @@ fn last_commit_corrupt(path: PathBuf) -> MigrationError {
         .and_then(|file| Header::read(&file).ok());
     let commit = header.and_then(|header| header.commit().ok());
     let transaction = commit.map_or(0, |commit| commit.transaction_id);
-    SourceError::LastCommitDamaged { path, transaction }.into()
+    SourceError::LastCommitCorrupt { path, transaction }.into()
 }
 
 fn event_of(error: &StartProblem) -> &'static str {

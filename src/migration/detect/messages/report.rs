@@ -10,7 +10,7 @@ use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::plan::{InitialState, StartPlan, StartStep, StartWarning, Unchecked};
 use crate::migration::detect::standalone::SourceOverrides;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::rows::kind::FileKind;
 
 /// One line for each step that an operator would notice. A migration is recorded in `config_file`.
 pub(crate) fn steps(
@@ -42,7 +42,7 @@ pub(crate) fn steps(
             StartStep::ClearStaleTtls(keys) => {
                 lines.push(format!("end the ttl of {}", count(keys.len())))
             }
-            StartStep::Convert(source) if source.target == Kind::Sqlite => {
+            StartStep::Convert(source) if source.target == FileKind::Sqlite => {
                 let meanwhile = if plan.is_live() {
                     ", while it serves"
                 } else {

@@ -10,7 +10,7 @@ use super::last_writes;
 use super::stored_log::{StoredLog, after};
 use crate::datafile::reader::Source;
 use crate::migration::MigrationError;
-use crate::model::checksum::{CHECKSUM, Checksum};
+use crate::model::checksum::{CHECKSUM, RowChecksum};
 use crate::model::entry::Payload;
 use crate::rows::metadata::Metadata;
 
@@ -26,7 +26,7 @@ pub(crate) fn find(
     }
     // Only Aspen moves the checksum along. Up to its position, the ttls are right.
     let checksum = metadata.records.get(CHECKSUM);
-    let aspens_last = checksum.and_then(|record| Checksum::position_in(record));
+    let aspens_last = checksum.and_then(|record| RowChecksum::position_in(record));
     let is_later = |index: u64, ttl_index: u64| index >= after(aspens_last) && index > ttl_index;
 
     let mut stale = BTreeSet::new();

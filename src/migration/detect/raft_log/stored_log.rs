@@ -10,9 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::redb::tables::FileRole;
 use crate::datafile::reader::Source;
-use crate::rows::sink::StopScan;
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
 use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
@@ -21,8 +19,10 @@ use crate::model::log_records::COMMITTED_MEMBERSHIP;
 use crate::model::raft_metadata::{self, LogId, Membership, RecordError, StoredMembership};
 use crate::redb::check::CommitChoice;
 use crate::redb::read::EntryScan;
+use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
+use crate::rows::sink::StopScan;
 
 /// Up to this length, verifying a log's file adds no noticeable time to a start.
 const SHORT_LOG_BYTES: u64 = 32 << 20;
@@ -210,7 +210,7 @@ impl InvalidLogState {
     /// The error for the `log` of a node that is not alone.
     pub(crate) fn refusal(&self, log: &Path) -> MigrationError {
         let (path, cause) = (log.to_owned(), self.cause());
-        RaftLogError::SetBack { path, cause }.into()
+        RaftLogError::LostWrites { path, cause }.into()
     }
 
     /// What the legacy node has done to its data, for a message.

@@ -192,7 +192,7 @@ impl NodeChecks<'_> {
         };
         if let Some(invalid_state) = log.invalid_state {
             if invalid_state.alone.is_none() {
-                plan.errors.push(StartProblem::SetBack {
+                plan.errors.push(StartProblem::LostWrites {
                     invalid_state,
                     peer,
                     files: files.into(),

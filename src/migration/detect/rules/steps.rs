@@ -1,7 +1,6 @@
 //! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
 
 use crate::config::values::MigrationMode;
-use crate::redb::tables::FileRole;
 use crate::fs::names::{self, DataDir};
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::facts::DirectoryFacts;
@@ -10,7 +9,8 @@ use crate::migration::detect::facts::data_files::DataFiles;
 use crate::migration::detect::plan::{LogToTakeOver, OwnRedbFile, RedbToConvert, StartStep};
 use crate::migration::detect::request::StartRequest;
 use crate::redb::check::CommitChoice;
-use crate::rows::kind::Kind;
+use crate::redb::tables::FileRole;
+use crate::rows::kind::FileKind;
 
 /// `contents` is `None` if the files cannot be read.
 pub(super) fn list(
@@ -44,7 +44,7 @@ pub(super) fn list(
     }
     steps.push(StartStep::Serve(opened));
     if is_live {
-        steps.extend(source(files, contents, Kind::Sqlite).while_serving());
+        steps.extend(source(files, contents, FileKind::Sqlite).while_serving());
     }
     steps
 }
@@ -127,10 +127,10 @@ fn prepare_storage(
     }
     let mut target = None;
     match files.decision {
-        Decision::Migrate => target = Some(Kind::Sqlite),
-        Decision::UpgradeRedb => target = Some(Kind::Redb),
-        Decision::FreshSqlite => steps.push(StartStep::CreateEmpty(Kind::Sqlite)),
-        Decision::FreshRedb => steps.push(StartStep::CreateEmpty(Kind::Redb)),
+        Decision::Migrate => target = Some(FileKind::Sqlite),
+        Decision::UpgradeRedb => target = Some(FileKind::Redb),
+        Decision::FreshSqlite => steps.push(StartStep::CreateEmpty(FileKind::Sqlite)),
+        Decision::FreshRedb => steps.push(StartStep::CreateEmpty(FileKind::Redb)),
         Decision::OpenRedb { hard_linked: true } => {
             steps.push(StartStep::BreakHardLink(dir.redb()))
         }
@@ -155,7 +155,7 @@ fn prepare_storage(
     steps
 }
 
-fn source(files: &DataFiles, contents: &FileContents, target: Kind) -> RedbToConvert {
+fn source(files: &DataFiles, contents: &FileContents, target: FileKind) -> RedbToConvert {
     debug_assert!(files.converts() && files.state.is_some());
     RedbToConvert {
         path: files.state.clone().unwrap_or_default(),

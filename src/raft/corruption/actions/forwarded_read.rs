@@ -20,7 +20,7 @@ use crate::protocol::peer::{decode, encode};
 use crate::raft::context::Context;
 use crate::raft::network::{CONNECT_TIME, grpc};
 use crate::raft::requests::Consistency;
-use crate::raft::router::LeaderClient;
+use crate::raft::router::Router;
 use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
@@ -50,7 +50,7 @@ impl ReadTarget {
         context: &Context,
     ) -> Result<QueryResult, StorageError> {
         let machine = Arc::clone(&context.state_machine);
-        let corruption = Arc::clone(&context.condition.corruption);
+        let corruption = Arc::clone(&context.shared.corruption);
         let reading = ROW_CHECKS.run(move || {
             let read = machine.read(self.query());
             read.inspect_err(|error| _ = corruption.note(error))
@@ -140,12 +140,12 @@ pub(crate) async fn forward(
 
 /// The answering end.
 pub(in crate::raft) async fn respond(
-    leader: &LeaderClient,
+    leader: &Router,
     mut messages: Streaming<Bytes>,
 ) -> Result<Bytes, Status> {
     let request: ForwardedRead = decode(&next_message(&mut messages).await?)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let corruption = &leader.context.condition.corruption;
+    let corruption = &leader.context.shared.corruption;
     corruption.ensure_intact().map_err(internal_error)?;
     if let Some(confirmation) = leader.confirmation(request.consistency) {
         let confirmed = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await;

@@ -34,8 +34,8 @@ use crate::protocol::api::corruption::Repair;
 use crate::raft::context::Context;
 use crate::raft::snapshot::fetch::{self, FetchError};
 use crate::raft::snapshot::outgoing::SnapshotFiles;
-use crate::raft::storage::state_machine::Offered;
-use crate::store::{self, Follower, StorageError, disk_reserve};
+use crate::raft::storage::state_machine::LastGiven;
+use crate::store::{self, Replayer, StorageError, disk_reserve};
 use crate::telemetry::Chain;
 
 /// After so many copies within [`COPIES_PERIOD`], the fault is in the machine.
@@ -51,12 +51,12 @@ const OFFER_POLL: Duration = Duration::from_millis(10);
 pub(crate) fn start(
     context: &Context,
     files: &Arc<SnapshotFiles>,
-    offered: Offered,
+    last_given: LastGiven,
 ) -> AbortHandle {
     let repairer = Repairer {
         context: context.clone(),
         files: Arc::clone(files),
-        offered,
+        last_given,
         fetched_at: VecDeque::new(),
         needed_bytes: 0,
     };
@@ -66,7 +66,7 @@ pub(crate) fn start(
 struct Repairer {
     context: Context,
     files: Arc<SnapshotFiles>,
-    offered: Offered,
+    last_given: LastGiven,
     /// When each recent copy has arrived.
     fetched_at: VecDeque<Instant>,
     /// The length of the last copy that was offered. Without room for it, no member is asked.
@@ -87,7 +87,7 @@ fn failed(error: impl std::error::Error + 'static) -> String {
 
 impl Repairer {
     async fn run(mut self) {
-        let corruption = Arc::clone(&self.context.condition.corruption);
+        let corruption = Arc::clone(&self.context.shared.corruption);
         let mut changes = corruption.subscribe();
         let mut cluster = self.context.raft.server_metrics();
         let mut may_have_accepted_rows = true;
@@ -123,15 +123,15 @@ impl Repairer {
 
     /// Step 5 alone.
     async fn finish(&self) {
-        let offered = Arc::clone(&self.offered).lock_owned().await;
+        let last_given = Arc::clone(&self.last_given).lock_owned().await;
         let context = self.context.clone();
         // A failure leaves the node behind, which it says. The next round tries again.
-        let _ = OPERATORS.run(move || catch_up(&context, *offered)).await;
+        let _ = OPERATORS.run(move || catch_up(&context, *last_given)).await;
     }
 
     /// Asks one member after another.
     async fn attempt(&mut self, others: &[OtherMember]) {
-        let corruption = Arc::clone(&self.context.condition.corruption);
+        let corruption = Arc::clone(&self.context.shared.corruption);
         let mut obstacles = Vec::new();
         // Learners take no write without a voter, so it would help nobody to wait for them in silence.
         let mut may_have_source = false;
@@ -168,7 +168,7 @@ impl Repairer {
     }
 
     async fn repair_from(&mut self, member: &OtherMember, path: &Path) -> Result<(), FetchError> {
-        let corruption = Arc::clone(&self.context.condition.corruption);
+        let corruption = Arc::clone(&self.context.shared.corruption);
         let last = self.fetch(member, path).await?;
         corruption.set_repair(Repair::Repairing, None);
         while corruption.now().is_some() {
@@ -219,11 +219,11 @@ impl Repairer {
     async fn wait_for_offer(&self, last: Option<LogId>) -> Option<OwnedMutexGuard<Option<LogId>>> {
         let began = Instant::now();
         while began.elapsed() < OFFER_TIMEOUT {
-            let offered = Arc::clone(&self.offered).lock_owned().await;
-            if *offered >= last {
-                return Some(offered);
+            let last_given = Arc::clone(&self.last_given).lock_owned().await;
+            if *last_given >= last {
+                return Some(last_given);
             }
-            drop(offered);
+            drop(last_given);
             sleep(OFFER_POLL).await;
         }
         None
@@ -231,7 +231,7 @@ impl Repairer {
 
     /// Steps 3 to 5, with the copy of node `id`.
     async fn install(&self, id: u64, path: &Path, last: Option<LogId>) -> Result<(), NotInstalled> {
-        let Some(offered) = self.wait_for_offer(last).await else {
+        let Some(last_given) = self.wait_for_offer(last).await else {
             let reason = "no leader has sent this node the last entries of that copy";
             return Err(NotInstalled::Blocked(reason.to_owned()));
         };
@@ -239,7 +239,7 @@ impl Repairer {
         let path = path.to_owned();
         // The thread keeps the lock, even if the node stops meanwhile.
         let installing = OPERATORS.run(move || {
-            let corruption = &context.condition.corruption;
+            let corruption = &context.shared.corruption;
             let machine = &context.state_machine;
             // From here on, no scrub ends the corruption: reads would see the state machine go back.
             corruption.set_behind(true);
@@ -248,35 +248,35 @@ impl Repairer {
                 return Ok(());
             }
             if let Err(error) = machine.install_snapshot(&path) {
-                corruption.set_behind(machine.applied().last_applied != *offered);
+                corruption.set_behind(machine.applied().last_applied != *last_given);
                 if error.is_full() || error.locked().is_some() {
                     return Err(NotInstalled::Blocked(failed(error)));
                 }
                 return Err(NotInstalled::Useless(failed(error)));
             }
             corruption.clear(&format!("the data of node {id} has replaced it"));
-            catch_up(&context, *offered).map_err(|error| NotInstalled::Useless(failed(error)))
+            catch_up(&context, *last_given).map_err(|error| NotInstalled::Useless(failed(error)))
         });
         let installed = installing.await;
         installed.map_err(|error| NotInstalled::Useless(failed(error)))?
     }
 }
 
-/// Step 5, which ends the corruption. `offered` is the entry that the state machine must reach; the caller
+/// Step 5, which ends the corruption. `last_given` is the entry that the state machine must reach; the caller
 /// holds its lock.
-fn catch_up(context: &Context, offered: Option<LogId>) -> io::Result<()> {
+fn catch_up(context: &Context, last_given: Option<LogId>) -> io::Result<()> {
     let machine = &context.state_machine;
-    let condition = &context.condition;
-    let Some(repaired_by) = condition.corruption.repaired_by() else {
+    let shared = &context.shared;
+    let Some(repaired_by) = shared.corruption.repaired_by() else {
         return Ok(());
     };
-    let mut follower = Follower {
+    let mut replayer = Replayer {
         applied: machine.applied(),
         log: &|range, bytes| context.log.read(range, bytes).map_err(failed),
-        stop: &condition.run.stopping,
+        stop: &shared.run.stopping,
     };
     let mut apply_the_rest = || -> Result<_, StorageError> {
-        follower.catch_up(offered, |entries, _| {
+        replayer.catch_up(last_given, |entries, _| {
             machine.checkpoint_if_due()?;
             machine.apply_entries(entries)?;
             machine.finish_apply();
@@ -285,12 +285,12 @@ fn catch_up(context: &Context, offered: Option<LogId>) -> io::Result<()> {
         machine.persist()?;
         machine.expiries()
     };
-    let expiries = condition.unless_corrupt(&mut apply_the_rest)?;
+    let expiries = shared.unless_corrupt(&mut apply_the_rest)?;
     context.timers.restart(expiries.map_err(io::Error::other)?);
     context
         .history
-        .restart(offered.map_or(0, |last| last.index));
-    condition.corruption.set_behind(false);
-    condition.corruption.clear(&repaired_by);
+        .restart(last_given.map_or(0, |last| last.index));
+    shared.corruption.set_behind(false);
+    shared.corruption.clear(&repaired_by);
     Ok(())
 }

@@ -11,9 +11,9 @@ const CUT_OFF: u64 = u64::MAX - 2;
 fn report(state: u64) -> Report {
     let waited = Duration::from_millis(if state < CUT_OFF { state } else { 0 });
     let room = if state == FULL {
-        Room::Deletes
+        SpaceLevel::Deletes
     } else {
-        Room::Ample
+        SpaceLevel::Ample
     };
     Report {
         log: LogProgress {
@@ -27,17 +27,17 @@ fn report(state: u64) -> Report {
     }
 }
 
-fn cluster(states: &[u64]) -> Progress {
+fn cluster(states: &[u64]) -> ClusterProgress {
     let nodes = || (1..).zip(states.iter().copied());
     let running = nodes().filter(|(_, state)| *state != DOWN);
     let reaches = BTreeMap::from_iter(running.map(|(id, state)| (id, report(state).log)));
-    let mut progress = Progress {
+    let mut progress = ClusterProgress {
         id: 1,
         voters: vec![nodes().map(|(id, _)| id).collect()],
         election_timeout: Duration::from_secs(1),
         stall_timeout: Duration::from_secs(1),
         own: report(states[0]),
-        ..Progress::default()
+        ..ClusterProgress::default()
     };
     progress.waits.log.current = progress.own.log.waited;
     for (id, state) in nodes().skip(1) {

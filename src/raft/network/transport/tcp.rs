@@ -135,7 +135,7 @@ pub trait Listener: Send + Sync {
 
 /// TCP with `TCP_NODELAY`, so that small messages are sent at once.
 #[derive(Clone, Copy, Debug)]
-pub struct Tcp;
+pub(crate) struct Tcp;
 
 impl Transport for Tcp {
     fn connect(&self, to: Vec<SocketAddr>) -> BoxFuture<'_, io::Result<Box<dyn Connection>>> {

@@ -228,7 +228,7 @@ fn is_for_node(certificate: &CertificateDer<'_>, id: u64) -> bool {
 ///
 /// # Errors
 /// When a file cannot be read or used.
-pub fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>, TlsError> {
+pub(crate) fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>, TlsError> {
     read(id, protection).map(|(_, warnings)| warnings)
 }
 

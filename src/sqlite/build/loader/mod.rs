@@ -113,7 +113,7 @@ impl Loader<'_> {
         put_varint(&mut self.header, first.serial_type);
         put_varint(&mut self.header, second.serial_type);
         self.header[0] = self.header.len().to_le_bytes()[0];
-        let mut record = Record([&self.header, first.bytes, second.bytes]);
+        let mut record = RecordParts([&self.header, first.bytes, second.bytes]);
 
         self.cell.clear();
         put_varint(&mut self.cell, record.len() as u64);
@@ -131,7 +131,10 @@ impl Loader<'_> {
 }
 
 /// Appends a chain of pages. Each begins with the number of the next one, and the last with 0.
-fn write_overflow(mut rest: Record<'_>, pages: &mut PageWriter<'_>) -> Result<(), TargetError> {
+fn write_overflow(
+    mut rest: RecordParts<'_>,
+    pages: &mut PageWriter<'_>,
+) -> Result<(), TargetError> {
     const CONTENT_BYTES: usize = USABLE_BYTES - size_of::<PageNumber>();
     let mut page = Vec::with_capacity(USABLE_BYTES);
     while rest.len() > 0 {
@@ -179,9 +182,9 @@ impl<'a> Column<'a> {
 
 /// What is left of a record's header and its two columns. They are not joined, because a value can
 /// have hundreds of megabytes.
-struct Record<'a>([&'a [u8]; 3]);
+struct RecordParts<'a>([&'a [u8]; 3]);
 
-impl Record<'_> {
+impl RecordParts<'_> {
     fn len(&self) -> usize {
         self.0.iter().map(|part| part.len()).sum()
     }

@@ -293,7 +293,7 @@ fn a_defect_in_the_index_is_found_in_whatever_order_the_rows_came() {
                 .build(given, |path| defect.plant(path))
                 .unwrap_err();
             assert!(
-                matches!(error, TargetError::Damaged { .. }),
+                matches!(error, TargetError::Corrupt { .. }),
                 "{defect:?}: {error}"
             );
             assert_eq!(database.pages(), 0, "{defect:?}");

@@ -10,9 +10,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use rusqlite::Connection;
 
 use crate::datafile::reader::Source;
-use crate::rows::salvaged::Salvaged;
 use crate::datafile::reader::salvage::salvage;
 use crate::model::entry::{Plain, Request, Transaction};
+use crate::rows::salvaged::Salvaged;
 use crate::sqlite::vfs::page_checksum::{LOCK_PAGE, seal};
 use crate::store::tests::faults::PAGE_BYTES;
 use crate::store::tests::{Backend, Fixture, contents, entry, file, once, open, set};
