@@ -66,8 +66,8 @@ soak minutes="10":
     ASPEN_TEST_SOAK_MINUTES={{minutes}} some_tests --test integration linearizability::nodes_of_two_releases -- --nocapture
     ASPEN_TEST_SOAK_MINUTES={{minutes}} some_tests --profile soak --test simulation -- --include-ignored --nocapture
     some_tests --profile soak --test integration migration::recorded::dry_run
-    some_tests --lib storage::tests::faults
-    some_tests --lib storage::tests::salvage
+    some_tests --lib store::tests::faults
+    some_tests --lib store::tests::salvage
     some_tests --profile soak --test integration corruption::seeded
     some_tests --profile soak --test integration corruption::wrong_responses
     some_tests --profile soak --test integration lost_wal::no_batch

@@ -57,7 +57,7 @@ static WATCHED: Mutex<BTreeMap<(FileId, OsString), FileId>> = Mutex::new(BTreeMa
 
 /// A directory that stays open, and is used by every operation on a path in it.
 #[derive(Debug)]
-pub(super) struct HeldDirectory {
+pub(crate) struct HeldDirectory {
     handle: File,
     /// Two absolute paths: the path as it was given, and the path with symbolic links resolved.
     paths: [PathBuf; 2],

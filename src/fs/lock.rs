@@ -30,6 +30,7 @@ const MAX_OWNER_BYTES: usize = 200;
 
 /// Why the lock could not be taken.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum LockError {
     /// Another process has it.
     #[error("{} is in use by another process ({owner}); stop it, then try again", path.display())]

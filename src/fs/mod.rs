@@ -27,7 +27,7 @@ pub(crate) mod shell_quote;
 pub(crate) mod temporary_file;
 
 /// What optional files, such as those of a sort, leave free of a volume. The reserve of a node
-/// derives from it (`storage::disk_reserve`).
+/// derives from it (`store::disk_reserve`).
 pub(crate) const RESERVE_BYTES: u64 = 64 << 20;
 /// With this much more than a migration asks for, a node takes writes, on a volume of any size.
 pub(crate) const ROOM_FOR_WRITES_BYTES: u64 = 100 << 20;

@@ -1,5 +1,5 @@
 //! The space that a node keeps free on its volume, as far as it is known before the node runs.
-//! `storage::disk_reserve` has the exact figure.
+//! `store::disk_reserve` has the exact figure.
 
 use std::path::Path;
 

@@ -11,6 +11,7 @@ use axum::response::Response;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
+use super::messages::error::ApiError;
 use super::messages::error::Code;
 use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;

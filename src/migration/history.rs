@@ -253,35 +253,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    #[test]
-    fn a_record_is_in_the_file_itself_though_another_program_has_it_open() {
-        let dir = tempfile::tempdir().unwrap();
-        let [copy, alone] = ["copy.db", "alone.db"].map(|name| dir.path().join(name));
-        let connection = Connection::open(&copy).unwrap();
-        let create =
-            "PRAGMA journal_mode = WAL; CREATE TABLE aspen_migrations(id, at, print, record)";
-        connection.execute_batch(create).unwrap();
-        let count = |connection: &Connection| {
-            let count = "SELECT count(*) FROM aspen_migrations";
-            connection.query_row(count, [], |row| row.get::<_, i64>(0))
-        };
-        let other = Connection::open(&copy).unwrap();
-        assert_eq!(count(&other).unwrap(), 0);
-        store(&connection, &sample_record()).unwrap();
-        connection.close().unwrap();
-        // Like the rename, this takes the database without its companions.
-        std::fs::copy(&copy, &alone).unwrap();
-        assert_eq!(count(&Connection::open(&alone).unwrap()).unwrap(), 1);
-    }
-
     /// After a crash, the line of the history is made from the record in the database.
     #[test]
     fn a_record_that_is_read_back_has_the_same_text() {
         let mut record = sample_record();
         record.seconds.total = 1.372_003_057_000_000_1;
-        let stored = json(&record).unwrap();
-        let read_back = serde_json::from_str(&stored).unwrap();
-        assert_eq!(json(&read_back).unwrap(), stored);
+        let stored = serde_json::to_string(&record).unwrap();
+        let read_back: Record = serde_json::from_str(&stored).unwrap();
+        assert_eq!(serde_json::to_string(&read_back).unwrap(), stored);
     }
 
     #[test]

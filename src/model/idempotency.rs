@@ -8,7 +8,7 @@
 //! to itself. So the current number and size follow from the newest and the oldest record alone.
 //!
 //! The encoding is [`raft_metadata`]'s; variants are only ever appended. Keys are looked up and
-//! remembered in `src/storage/apply.rs`.
+//! remembered in `src/store/apply.rs`.
 
 use serde::{Deserialize, Serialize};
 

@@ -198,7 +198,7 @@ impl SharedState {
 mod tests {
     use futures_util::FutureExt as _;
 
-    use super::disk::*;
+    use super::*;
     use crate::raft::LockReport;
 
     #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 //!
 //! Legacy nodes used openraft's defaults for ids, votes and leader ids (`leader_id_adv`), so
 //! openraft's types and the records have the same fields. Tests in
-//! [`format::entry`](crate::model::entry) compare the encoded records with fixed bytes. The tests
+//! [`model::entry`](crate::model::entry) compare the encoded records with fixed bytes. The tests
 //! below check that openraft's own encoding of these types is the same.
 //!
 //! [`to_entry`] and [`from_entry`] move a write; they do not encode, decode or copy its keys and

@@ -141,17 +141,6 @@ impl LogError {
         }
     }
 
-    /// Whether the only cause is a lack of space.
-    #[must_use]
-    pub(crate) fn is_full(&self) -> bool {
-        match self {
-            Self::Create(error) => durable::is_full(error.io()),
-            Self::Open { source, .. } => is_full_redb(source),
-            Self::Full { .. } => true,
-            _ => false,
-        }
-    }
-
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {

@@ -42,3 +42,30 @@ fn json(record: &impl Serialize) -> rusqlite::Result<String> {
     serde_json::to_string(record)
         .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_record_is_in_the_file_itself_though_another_program_has_it_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let [copy, alone] = ["copy.db", "alone.db"].map(|name| dir.path().join(name));
+        let connection = Connection::open(&copy).unwrap();
+        let create =
+            "PRAGMA journal_mode = WAL; CREATE TABLE aspen_migrations(id, at, print, record)";
+        connection.execute_batch(create).unwrap();
+        let count = |connection: &Connection| {
+            let count = "SELECT count(*) FROM aspen_migrations";
+            connection.query_row(count, [], |row| row.get::<_, i64>(0))
+        };
+        let other = Connection::open(&copy).unwrap();
+        assert_eq!(count(&other).unwrap(), 0);
+        insert(&connection, "id", "now", "print", &"record").unwrap();
+        connection.close().unwrap();
+        // Like the rename, this takes the database without its companions.
+        std::fs::copy(&copy, &alone).unwrap();
+        assert_eq!(count(&Connection::open(&alone).unwrap()).unwrap(), 1);
+    }
+}

@@ -14,13 +14,13 @@ use super::{
 };
 use crate::config::values::Backend;
 use crate::model::checksum::Coverage;
-use crate::model::entry::{Entry, Outcome};
+use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
 use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
-/// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.
+/// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.
 pub struct StateMachine {
     /// Set from the start, or else by the switch of the live migration.
     pub(super) backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
@@ -126,21 +126,11 @@ impl StateMachine {
     }
 
     /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads
-    /// that begin afterwards see the changes.
+    /// that begin afterwards see the changes. Returns the outcome of each entry, with the keys that it has changed.
     ///
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
     /// ([`StorageError::locked`]); nothing was applied.
-    #[cfg(test)]
-    pub(crate) fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let effects = self.apply_entries(entries)?.into_iter();
-        Ok(effects.map(|effect| effect.outcome).collect())
-    }
-
-    /// Like [`apply`](Self::apply), and also tells which keys have changed.
-    ///
-    /// # Errors
-    /// As `apply`.
     pub(crate) fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let Some(live) = self.migrating() else {
             return self.serving()?.apply_entries(entries);
@@ -152,8 +142,8 @@ impl StateMachine {
         )
     }
 
-    /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
-    /// responses. Call it before the next `apply`.
+    /// Does the work that can wait until the clients of an [`apply_entries`](Self::apply_entries) have their
+    /// responses. Call it before the next `apply_entries`.
     pub(crate) fn finish_apply(&self) {
         if let Some(live) = self.migrating() {
             live.layers.read().iter().for_each(Layers::shorten_wal);
@@ -173,7 +163,7 @@ impl StateMachine {
         })
     }
 
-    /// How long to wait before the next [`apply`](Self::apply), so that a write-ahead log that
+    /// How long to wait before the next [`apply_entries`](Self::apply_entries), so that a write-ahead log that
     /// cannot be emptied at the moment does not grow without bound. Does not access the disk.
     pub(crate) fn pause(&self) -> Duration {
         match self.migrating() {

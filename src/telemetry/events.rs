@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn the_lines_of_the_guide_are_emitted_as_written() {
         let lines = crate::telemetry::tests::text_of("info", || {
-            storage_initialized("sqlite");
+            storage_initialized(crate::Backend::Sqlite);
             state_machine_loaded(Some(1234));
             state_machine_loaded(None);
         });

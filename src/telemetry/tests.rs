@@ -97,7 +97,7 @@ fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
 #[test]
 fn json_is_one_object_a_line_with_every_field() {
     let objects = json_of(|| {
-        events::storage_initialized("sqlite");
+        events::storage_initialized(crate::Backend::Sqlite);
         tracing::info!(target: "aspen", ASPEN_KEYS = 7_u64, "two\nlines");
     });
     assert_eq!(objects.len(), 2);
@@ -223,7 +223,7 @@ fn a_process_that_logs() {
         file: Some(file),
     };
     init_section(&options).unwrap();
-    events::storage_initialized("sqlite");
+    events::storage_initialized(crate::Backend::Sqlite);
     tracing::info!(target: "aspen", "Going on");
     assert!(matches!(
         init_section(&options),

@@ -74,3 +74,51 @@ fn a_follower_that_fills_up_falls_behind_and_can_still_stop_and_start() {
     cluster.disk(follower).free_up();
     until(|| get(address, "/api/kv/149"), |read| read.status == 200);
 }
+
+/// Regression: it filled its disk with a part of the snapshot again and again, and called the disk healthy.
+#[test(slow)]
+fn a_member_without_room_for_a_snapshot_refuses_it_and_gives_both_figures() {
+    if !is_root("a follower on a small disk") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"; 3], 512 * MIB);
+    put(cluster.address(1), "first", "value");
+    let follower = cluster.followers()[0];
+    cluster.stop(follower);
+    let others = cluster.others(follower);
+    let body = json!({ "value": "v".repeat(1_000_000) });
+    for n in 0..60 {
+        let write = || {
+            send_request(
+                cluster.address(others[0]),
+                "PUT",
+                &format!("/api/kv/{n}"),
+                Some(&body),
+            )
+        };
+        until(write, |response| response.status == 200);
+    }
+    for id in others {
+        let purge = || send_request(cluster.address(id), "POST", "/admin/snapshot", None);
+        until(purge, |response| response.status == 200);
+    }
+    cluster.disk(follower).leave_free(45 * MIB);
+    let address = cluster.start(follower);
+
+    let health = until(
+        || get(address, "/health"),
+        |health| health.json()["checks"]["disk"]["status"] == "degraded",
+    );
+    let reason = cluster.status(follower)["disk_full"].to_string();
+    for part in ["snapshot does not fit", "MB needed", "MB free"] {
+        assert!(reason.contains(part), "{reason}: {}", health.json());
+    }
+    assert!(cluster.disk(follower).free() >= 30 * MIB);
+
+    cluster.disk(follower).free_up();
+    until(
+        || get(address, "/api/kv/59?consistency=stale"),
+        |read| read.status == 200,
+    );
+    assert!(cluster.status(follower)["disk_full"].is_null());
+}

@@ -86,15 +86,11 @@ pub(crate) fn assert_none(found: &[String], what: &str) {
 #[test]
 fn libraries_are_used_only_by_their_modules() {
     let only = [
-        ("bincode", ["format"].as_slice()),
+        ("bincode", ["model", "protocol"].as_slice()),
         ("openraft", &["raft"]),
-        // fs has SQLite open its files as all others are opened.
-        (
-            "rusqlite",
-            &["format", "fs", "statefile", "migration", "storage"],
-        ),
-        ("redb", &["statefile", "migration", "storage"]),
-        ("redb2", &["statefile"]),
+        ("rusqlite", &["sqlite", "store"]),
+        ("redb", &["redb", "raft_log", "migration", "store"]),
+        ("redb2", &["redb"]),
         ("figment", &["config"]),
         ("toml_edit", &["config"]),
         ("sd_notify", &["os"]),
@@ -131,7 +127,7 @@ fn the_migration_plan_does_no_input_or_output() {
         "rules/torn_commits",
     ];
     for name in pure {
-        let text = std::fs::read_to_string(format!("src/migration/planner/{name}.rs")).unwrap();
+        let text = std::fs::read_to_string(format!("src/migration/detect/{name}.rs")).unwrap();
         let code = code(&text);
         for part in [
             "std::fs", "std::io", "durable", "Source::", "tracing", "unsafe", "static",

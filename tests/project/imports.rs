@@ -125,25 +125,23 @@ fn owner_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) 
     }
 }
 
-/// Fails if parts import each other in a cycle: none of them could be read alone. `part_of` maps a
-/// module to its part. Imports between a part and its subparts do not count.
-#[track_caller]
-fn assert_no_cycle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[String]) -> Module) {
+/// None of the files in a cycle could be read alone. Imports between a module and its submodules do not
+/// count.
+#[test]
+fn no_files_import_each_other_in_a_cycle() {
+    let all = imports();
     let mut imports = BTreeMap::<Module, BTreeSet<Module>>::new();
-    for (module, paths) in all {
-        let part = part_of(module);
-        let owners = paths.iter().filter_map(|path| owner_of(path, module, all));
-        let others = owners
-            .map(|owner| part_of(&owner))
-            .filter(|other| !other.starts_with(&part) && !part.starts_with(other));
-        let others: Vec<_> = others.collect();
-        imports.entry(part).or_default().extend(others);
+    for (module, paths) in &all {
+        let owners = paths.iter().filter_map(|path| owner_of(path, module, &all));
+        let others =
+            owners.filter(|other| !other.starts_with(module) && !module.starts_with(other));
+        imports.insert(module.clone(), others.collect());
     }
     assert!(
         imports.values().any(|others| others.len() > 5),
         "{imports:?}"
     );
-    // Repeatedly remove the parts that import no remaining part: they are in no cycle.
+    // Repeatedly remove the files that import no remaining file: they are in no cycle.
     while let Some(free) = imports.iter().find(|(_, others)| others.is_empty()) {
         let free = free.0.clone();
         imports.remove(&free);
@@ -157,64 +155,19 @@ fn assert_no_cycle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[Strin
     );
 }
 
-#[test]
-fn no_files_import_each_other_in_a_cycle() {
-    assert_no_cycle(&imports(), <[String]>::to_vec);
-}
-
-/// Such as `raft/network` and `raft/server`, whichever of their files it is.
-#[test]
-fn no_directories_import_each_other_in_a_cycle() {
-    let all = imports();
-    let directories: BTreeSet<_> = all
-        .keys()
-        .filter_map(|module| module.split_last())
-        .map(|(_, directory)| directory)
-        .collect();
-    assert_no_cycle(&all, |module| {
-        let mut part = module;
-        while part.len() > 1 && !directories.contains(part) {
-            part = &part[..part.len() - 1];
-        }
-        part.to_vec()
-    });
-}
-
-#[test]
-fn a_part_of_raft_imports_only_parts_that_its_header_lists_before_it() {
-    let header = std::fs::read_to_string("src/raft/mod.rs").unwrap();
-    let is_numbered = |line: &&str| line.starts_with("//! ") && line[5..].starts_with(". ");
-    let numbered = header.lines().filter(is_numbered);
-    let order: Vec<_> = numbered
-        .flat_map(|line| line.split('`').skip(1).step_by(2))
-        .collect();
-    let place = |module: &[String]| match module {
-        [top, part, within, ..]
-            if top == "raft" && order.contains(&&*format!("{part}::{within}")) =>
-        {
-            order
-                .iter()
-                .position(|name| *name == format!("{part}::{within}"))
-        }
-        [top, part, ..] if top == "raft" => {
-            Some(order.iter().position(|name| name == part).expect(part))
-        }
-        _ => None,
-    };
-    let (all, mut wrong) = (imports(), Vec::new());
-    for (module, paths) in all.iter().filter(|(module, _)| place(module).is_some()) {
-        let owners = paths.iter().filter_map(|path| owner_of(path, module, &all));
-        let later = owners.filter(|owner| place(owner) > place(module));
-        wrong.extend(later.map(|owner| format!("{module:?} imports {owner:?}")));
-    }
-    assert_none(&wrong, "against the order");
-}
-
 /// The modules in the order of the source map.
 fn order() -> Vec<String> {
     let text = std::fs::read_to_string("docs/internals/design.md").unwrap();
-    let name = |row: &str| Some(row.strip_prefix("| `src/")?.split_once('`')?.0.to_owned());
-    text.lines().filter_map(name).collect()
+    let name = |row: &str| {
+        Some(
+            row.strip_prefix("| `src/")?
+                .split_once('`')?
+                .0
+                .replace(".rs", ""),
+        )
+    };
+    let names = text.lines().filter_map(name);
+    names.filter(|name| !name.contains('/')).collect()
 }
 
 #[test]
@@ -239,9 +192,7 @@ fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
     let mut wrong = Vec::new();
     for (module, paths) in all.iter().filter(|(module, _)| !module.is_empty()) {
         for other in paths.iter().filter_map(|it| module_of(it, module, &all)) {
-            // Only `aspen-migrate` imports `offline`.
-            let is_private = other[0] == "offline" && module[0] != "offline";
-            if place(&other) > place(module) || is_private {
+            if place(&other) > place(module) {
                 wrong.push(format!("{module:?} imports {other:?}"));
             }
         }

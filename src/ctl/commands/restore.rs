@@ -2,14 +2,6 @@
 //!
 //! Both create a cluster of one node with a new cluster id. Other nodes join it as they join any
 //! cluster: they start empty, with `cluster.join = true`, and are then added.
-//!
-//! `restore` creates the Raft log first, and publishes the state machine last: that is the commit
-//! point. If `restore` is killed earlier, it leaves a log with nothing but the first entries of a
-//! new cluster. The next `restore` recognises such a log and replaces it.
-//!
-//! A marker file exists during the whole restore, so that no node starts meanwhile without data.
-//! The marker also explains a write-ahead log that has no Raft log beside it. With the marker, a
-//! killed `restore` left that file, and it is removed. Without the marker, it holds a node's data.
 
 pub(crate) mod replaced_data;
 
@@ -29,7 +21,7 @@ use crate::ctl::output;
 use crate::ctl::progress::Steps;
 use crate::datafile::reader::Source;
 use crate::fs::lock::LockedDir;
-use crate::fs::names::{self, DataDir};
+use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 use crate::input::address::is_address;
 use crate::input::path::visible_path;
@@ -49,6 +41,7 @@ use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::{self, Predecessors};
 use crate::recovery::new_cluster;
 use crate::recovery::new_cluster::NewCluster;
+use crate::recovery::restore::{self, NotRestorable};
 use crate::rows::kind::FileKind;
 
 /// The default of `cluster.peer_listen`.
@@ -126,12 +119,16 @@ pub(crate) fn restore_into(
     let stream = InputStream::open(backup)?;
     durable::create_dir(dir.path())?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
-    let has_leftover_log = require_empty(dir)?;
-    let marker = RestoreMarker::begin(dir)?;
-    let (target, log) = (dir.sqlite(), dir.raft_log());
-    if has_leftover_log {
-        remove_log(&log)?;
-    }
+    let marker = restore::begin(dir).map_err(|refusal| match refusal {
+        NotRestorable::HasData(path) => CtlError::Exists {
+            path,
+            reason: "holds data of a node; restore into an empty directory",
+        },
+        NotRestorable::Log(error) => error.into(),
+        NotRestorable::File(error) => error.into(),
+    })?;
+    let target = dir.sqlite();
+    let log = dir.raft_log();
     let run_info = RunInfo::now(PROGRAM);
     let steps = Steps::new();
     let control = Control::new(&steps);
@@ -171,7 +168,7 @@ pub(crate) fn restore_into(
     })();
     // `publish` can fail after its rename and leave the state machine, which then needs its log.
     if published.is_err() && !durable::exists(&target) {
-        remove_log(&log)?;
+        restore::remove_log(&log)?;
     }
     let (bootstrapped, record) = published?;
     drop((marker, locked, steps));
@@ -331,64 +328,6 @@ fn print_next_steps(
         dir.display()
     ))?;
     Ok(true)
-}
-
-/// Prevents the node from starting until the restore has succeeded or failed: see
-/// [`names::RESTORING`].
-struct RestoreMarker(PathBuf);
-
-impl RestoreMarker {
-    fn begin(dir: &DataDir) -> Result<Self, CtlError> {
-        let marker = dir.restoring();
-        // An existing marker is from a restore that was killed.
-        if !durable::exists(&marker) {
-            let file = durable::create_new(&marker)?;
-            durable::fsync(&file, &marker)?;
-            durable::fsync_parent(&marker)?;
-        }
-        Ok(Self(marker))
-    }
-}
-
-impl Drop for RestoreMarker {
-    fn drop(&mut self) {
-        // A marker that remains beside a state machine does no harm.
-        let _ = durable::remove(&self.0).and_then(|_| durable::fsync_parent(&self.0));
-    }
-}
-
-/// Fails if the directory holds a node's data. Returns whether a killed `restore` left a log, or a
-/// part of one.
-fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
-    let not_empty = |path: PathBuf| CtlError::Exists {
-        path,
-        reason: "holds data of a node; restore into an empty directory",
-    };
-    for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
-        if durable::exists(&path) {
-            return Err(not_empty(path));
-        }
-    }
-    let log = dir.raft_log();
-    if durable::exists(&log) {
-        if !new_cluster::owner(&log)?.only_founded {
-            return Err(not_empty(log));
-        }
-        return Ok(true);
-    }
-    let wal = names::raft_log_wal(&log);
-    match durable::exists(&wal) {
-        // There is no marker, so no `restore` left this write-ahead log. It belongs to a Raft log
-        // that was moved away, and holds the newest entries of that log.
-        true if !durable::exists(&dir.restoring()) => Err(not_empty(wal)),
-        is_left => Ok(is_left),
-    }
-}
-
-fn remove_log(log: &Path) -> Result<(), CtlError> {
-    durable::remove(log)?;
-    durable::remove(&names::raft_log_wal(log))?;
-    Ok(durable::fsync_parent(log)?)
 }
 
 pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<bool, CtlError> {

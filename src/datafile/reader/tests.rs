@@ -15,8 +15,11 @@ use super::*;
 use crate::os::exit::Exit;
 use crate::redb::header::Header;
 use crate::redb::tree;
+use crate::rows::merge_sort;
 use crate::rows::order_hash::OrderHash;
+use crate::rows::read_error::Unsortable;
 use crate::sqlite::SCHEMA;
+use crate::sqlite::read;
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
 /// hundred again.
@@ -130,7 +133,7 @@ fn write_sqlite(path: &Path, rows: &[(String, String)], removed: usize) {
         write.commit().unwrap();
     }
     std::fs::copy(&running, path).unwrap();
-    let [from, to] = [&running, path].map(sqlite::wal_path);
+    let [from, to] = [&running, path].map(read::wal_path);
     std::fs::copy(from, to).unwrap();
 }
 
@@ -391,9 +394,9 @@ fn a_key_that_both_table_and_index_have_twice_is_found() {
 fn a_rollback_journal_that_cannot_be_read_is_not_taken_for_none() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
-    assert_eq!(sqlite::hot_journal(&path).unwrap(), None);
+    assert_eq!(read::hot_journal(&path).unwrap(), None);
     std::fs::create_dir(dir.path().join("state-machine.db-journal")).unwrap();
-    assert!(sqlite::hot_journal(&path).is_err());
+    assert!(read::hot_journal(&path).is_err());
 }
 
 /// A start that makes no progress aborts.

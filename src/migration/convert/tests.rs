@@ -208,7 +208,7 @@ fn the_copy_reports_a_corrupt_leaf_as_the_check_does() {
             let mut bytes = intact.clone();
             bytes[at as usize + offset] ^= 1;
             std::fs::write(&path, bytes).unwrap();
-            let expected = dry_run(&request, &control).unwrap_err();
+            let expected = convert_dry(&request, &control).unwrap_err();
             for is_cached in [true, false] {
                 set_cached(&path, is_cached);
                 let error = convert(&request, &control).err().unwrap();

@@ -1,5 +1,5 @@
 //! Why a migration failed or was stopped.
-//! It uses `planner::decide`, and no step.
+//! It uses `detect::decide`, and no step.
 
 pub(crate) mod failed_check;
 pub(crate) mod step;
@@ -38,6 +38,7 @@ impl Refused {
 /// Why a migration failed or was stopped. Unless the variant says otherwise, source and
 /// configuration are unchanged and no partial file is left.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum MigrationError {
     /// A stop was requested; the next start begins again.
     #[error("the migration was stopped; the data is as it was, and the next start begins again")]

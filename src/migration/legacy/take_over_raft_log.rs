@@ -23,7 +23,7 @@
 //! Entries are left out only if the state machine's last applied entry is among those that stay.
 //! Otherwise the whole log is taken over.
 //!
-//! The exception is a log that is out of order (see `planner::raft_log::stored_log`). On a node that is alone, the new
+//! The exception is a log that is out of order (see `detect::raft_log::stored_log`). On a node that is alone, the new
 //! log begins after the last applied entry, with terms and a vote that fit that entry. The state
 //! machine stays as it is, so the rename of the log is the only step of this repair.
 //!

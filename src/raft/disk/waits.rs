@@ -1,4 +1,4 @@
-//! How long a node has waited for work to complete. `tasks::disk_stall` measures it.
+//! How long a node has waited for work to complete. `liveness::disk_stall` measures it.
 
 use std::time::Duration;
 

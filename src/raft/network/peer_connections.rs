@@ -223,7 +223,7 @@ impl Peers {
         &self.0.traffic
     }
 
-    /// Why this node's entries cannot reach a quorum, if `tasks::replication_stall` has found that.
+    /// Why this node's entries cannot reach a quorum, if `liveness::replication_stall` has found that.
     pub(crate) fn replication_stall(&self) -> Option<String> {
         self.0.replication_stall.lock().clone()
     }

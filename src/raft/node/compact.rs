@@ -1,4 +1,4 @@
-//! An operator's compaction of the state machine: see `storage::compaction`.
+//! An operator's compaction of the state machine: see `store::compaction`.
 
 use std::path::Path;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Raises the cluster's feature level when a write first needs it (`format::compatibility`). Until
+//! Raises the cluster's feature level when a write first needs it (`model::compatibility`). Until
 //! then, the members can go back to the release before.
 //!
 //! The leader knows each member's highest level from the last handshake with that member. A member

@@ -71,7 +71,7 @@ impl LeaderView {
 impl Router {
     /// The entry that has to be applied before a read; `None` if this node does not lead, or no
     /// majority confirms that it leads.
-    pub(super) async fn read_index(
+    pub(in crate::raft) async fn read_index(
         &self,
         confirmation: Confirmation,
     ) -> Result<Option<LogId>, RequestError> {

@@ -253,7 +253,7 @@ fn config(options: &Options) -> Result<Config, StartError> {
         max_payload_entries: 4096,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // The monitor in `tasks::disk_stall` enables elections later.
+        // The monitor in `liveness::disk_stall` enables elections later.
         enable_elect: false,
         // A former leader does not stand for election at its start: no peer can reach it yet, and
         // `lead_if_only_voter` elects a node that needs none.

@@ -373,7 +373,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
     }
 
     /// The snapshot was received and checked in `network/snapshot.rs`. The backend replaces its data
-    /// with the snapshot; for SQLite, see `src/storage/sqlite/snapshot.rs`.
+    /// with the snapshot; for SQLite, see `src/store/sqlite/snapshot.rs`.
     async fn install_snapshot(
         &mut self,
         meta: &RaftSnapshotMeta,

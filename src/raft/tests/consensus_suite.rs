@@ -38,11 +38,11 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
             floor: log.floor.clone(),
             history: Arc::default(),
             timers: Arc::default(),
-            offered: Arc::default(),
+            last_given: Arc::default(),
             unanswered: Vec::new(),
             barrier: Arc::default(),
             state_machine,
-            condition: Arc::new(SharedState::new(HealthChannel::new(
+            shared: Arc::new(SharedState::new(HealthChannel::new(
                 LockReport::default(),
                 dir.path(),
             ))),

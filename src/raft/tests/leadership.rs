@@ -72,7 +72,7 @@ async fn a_leader_only_entry_is_not_forwarded_and_concurrent_writes_succeed() {
             cluster: "another".into(),
             anew: true,
         };
-        let named = follower.client().propose_as_leader(name);
+        let named = follower.router().propose_as_leader(name);
         let (written, _) = tokio::join!(set(follower, "key", "value"), named);
         written.unwrap();
     }

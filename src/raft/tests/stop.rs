@@ -18,7 +18,7 @@ async fn a_watcher_gets_a_delete_that_was_applied_during_a_stop() {
     });
     let stop = async {
         eventually("a delete under way", || {
-            let work = node.comparison().0.condition.applying.work();
+            let work = node.comparison().0.shared.applying.work();
             (work.asked > work.done).then_some(())
         })
         .await;

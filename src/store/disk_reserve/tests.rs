@@ -1,7 +1,9 @@
 //! The reserve, and the claims of writes.
+
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::fs;
 
 const MIB: u64 = 1 << 20;
 

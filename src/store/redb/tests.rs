@@ -1,4 +1,4 @@
-//! Tests that apply only to redb. The tests for all backends are in `storage::tests`.
+//! Tests that apply only to redb. The tests for all backends are in `store::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::datafile::reader::Source;
@@ -7,8 +7,7 @@ use crate::model::entry::Request;
 use crate::redb::build::v3;
 use crate::redb::header::Header;
 use crate::redb::tables::FileRole;
-use crate::rows::expected;
-use crate::store::StateMachine as _;
+use crate::store::tests::Served;
 
 /// The offset of the flags in the file's header.
 const FLAGS: usize = 9;
@@ -37,7 +36,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     assert_ne!(flags() & TWO_PHASE_COMMIT, 0, "closed");
     for _ in 0..2 {
-        let store = RedbBackend::open(&path).unwrap();
+        let store = Served::new(RedbBackend::open(&path).unwrap());
         assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "open");
         store.close().unwrap();
     }
@@ -48,7 +47,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
 fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     let (dir, path) = empty();
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
-    let store = RedbBackend::open(&path).unwrap();
+    let store = Served::new(RedbBackend::open(&path).unwrap());
     store.apply(&[set(1, "a", "1")]).unwrap();
 
     let snapshot = dir.path().join("snapshot.db");
@@ -57,8 +56,8 @@ fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_co
     store.install_snapshot(&snapshot).unwrap();
     assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "replaced");
 
-    store.mark_failed();
-    store.open_again().unwrap();
+    store.inner.mark_failed();
+    store.inner.open_again().unwrap();
     let last_commit = || {
         let header = Header::read(&durable::open(&path).unwrap()).unwrap();
         header.commit().unwrap().transaction_id
@@ -77,12 +76,12 @@ fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_co
 #[test]
 fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
     let (dir, path) = empty();
-    let store = RedbBackend::open(&path).unwrap();
+    let store = Served::new(RedbBackend::open(&path).unwrap());
     let value = || store.get(&["a".to_owned()]).unwrap().remove(0).unwrap();
     let outcomes = store.apply(&[set(1, "a", "once")]).unwrap();
     let fail = || {
-        *store.in_doubt.lock() = Some(vec![outcomes[0].clone().into()]);
-        store.mark_failed();
+        *store.inner.in_doubt.lock() = Some(vec![outcomes[0].clone().into()]);
+        store.inner.mark_failed();
     };
 
     // The other value shows whether the entry is applied again.
@@ -97,9 +96,9 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
     // While the file cannot be reopened, a failed batch stays in doubt.
     let elsewhere = dir.path().join("elsewhere");
     std::fs::rename(&path, &elsewhere).unwrap();
-    store.mark_failed();
+    store.inner.mark_failed();
     store.apply(&[set(3, "a", "later")]).unwrap_err();
-    assert!(store.in_doubt.lock().is_some());
+    assert!(store.inner.in_doubt.lock().is_some());
     std::fs::rename(&elsewhere, &path).unwrap();
     store.apply(&[set(3, "a", "later")]).unwrap();
     assert_eq!(value(), "later");
@@ -108,17 +107,21 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
 #[test]
 fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let (_dir, path) = empty();
-    let store = RedbBackend::open(&path).unwrap();
+    let store = Served::new(RedbBackend::open(&path).unwrap());
     store.apply(&[set(1, "a", "1")]).unwrap();
     // After a failed write, redb returns this error for every operation.
-    let failed = store.with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
+    let failed = store
+        .inner
+        .with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
     let failed = failed.unwrap_err();
     assert!(!failed.is_full());
     assert_eq!(failed.exit(), crate::os::exit::Exit::Io);
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
     let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
-    let failed = store.with("write", |_| Err::<(), _>(redb::Error::Io(full)));
+    let failed = store
+        .inner
+        .with("write", |_| Err::<(), _>(redb::Error::Io(full)));
     assert!(failed.unwrap_err().is_full());
     store.apply(&[set(2, "a", "2")]).unwrap();
     assert_eq!(store.persist().unwrap().unwrap().index, 2);
@@ -126,7 +129,7 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let applied = store.apply(&[set(3, "a", "3")]);
     assert!(matches!(applied, Err(StorageError::Closed)));
     // A read that was under way at the close may fail now.
-    store.mark_failed();
+    store.inner.mark_failed();
     let value = store.get(&["a".to_owned()]);
     assert!(matches!(value, Err(StorageError::Closed)));
 }
@@ -139,18 +142,18 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
     v3::create_empty(&path, &file).unwrap();
-    let store = RedbBackend::open(&path).unwrap();
-    store.mark_failed();
+    let store = Served::new(RedbBackend::open(&path).unwrap());
+    store.inner.mark_failed();
     std::thread::scope(|scope| {
         // This lock stops the reader in `open_again`, where it holds the state for writing.
-        let stops_reader = store.file.lock();
+        let stops_reader = store.inner.file.lock();
         let reader = scope.spawn(|| store.get(&["a".to_owned()]));
-        while !store.state.is_locked_exclusive() && !reader.is_finished() {
+        while !store.inner.state.is_locked_exclusive() && !reader.is_finished() {
             std::thread::yield_now();
         }
         drop(stops_reader);
         // This call waits for the state, and usually gets it before the reader has it back.
-        store.mark_failed();
+        store.inner.mark_failed();
         assert_eq!(reader.join().unwrap().unwrap(), [None]);
     });
 }
@@ -160,14 +163,14 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let (_dir, path) = empty();
-    let store = RedbBackend::open(&path).unwrap();
+    let store = Served::new(RedbBackend::open(&path).unwrap());
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let before = digest();
     for name in [tables::KV, tables::META] {
         let [table, away] = [name, "away"].map(TableDefinition::<u8, u8>::new);
         // A table of other types cannot be opened; one that is missing would be made.
-        let replaced = store.with("write", |database| {
+        let replaced = store.inner.with("write", |database| {
             let write = database.begin_write()?;
             write.rename_table(table, away)?;
             write.open_table(table)?;
@@ -175,7 +178,7 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
         });
         replaced.unwrap();
         assert!(store.apply(&[set(2, "b", "2")]).is_err(), "{name}");
-        let put_back = store.with("write", |database| {
+        let put_back = store.inner.with("write", |database| {
             let write = database.begin_write()?;
             write.delete_table(table)?;
             write.rename_table(away, table)?;

@@ -10,20 +10,21 @@ use tempfile::TempDir;
 use super::*;
 use crate::model::entry::{Idempotent, Outcome, Payload, Plain, Request};
 use crate::sqlite::build::create_empty;
+use crate::store::Range;
+use crate::store::tests::Served;
 use crate::store::tests::scrub;
-use crate::store::{Range, StateMachine as _};
 
 mod crashes;
 
 /// No test fills a write-ahead log of this length.
 pub(super) const LARGE_THRESHOLD: u64 = 32 << 20;
 
-pub(super) fn fixture(threshold: u64) -> (TempDir, SqliteBackend) {
+pub(super) fn fixture(threshold: u64) -> (TempDir, Served<SqliteBackend>) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
     create_empty(&path).unwrap();
     let store = SqliteBackend::with_threshold(&path, 3, threshold).unwrap();
-    (dir, store)
+    (dir, Served::new(store))
 }
 
 pub(super) fn entry(index: u64, key: &str, value: &str) -> Entry {
@@ -46,9 +47,10 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
         .execute_batch("DROP TABLE aspen_idempotency")
         .unwrap();
     connection.close().unwrap();
-    let store = SqliteBackend::open(&path, 3).unwrap();
+    let store = Served::new(SqliteBackend::open(&path, 3).unwrap());
     let has_table = || {
         store
+            .inner
             .database
             .pool
             .read(|c| sqlite::has_table(c, sqlite::IDEMPOTENCY))
@@ -118,7 +120,7 @@ fn a_copy_has_none_of_what_an_operator_added_and_a_trigger_does_nothing() {
 }
 
 /// Sets a random-looking key for each index.
-fn load(store: &SqliteBackend, indexes: std::ops::Range<u64>) {
+fn load(store: &Served<SqliteBackend>, indexes: std::ops::Range<u64>) {
     for index in indexes {
         let key = format!("{:020}", index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         store
@@ -220,7 +222,7 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
     let count = "SELECT count(*) FROM state_machine_kv";
     let rows: i64 = reader.query_row(count, [], |row| row.get(0)).unwrap();
     assert_eq!(rows, 0);
-    let copying = copy::Copying::begin(&store.database.copying);
+    let copying = copy::Copying::begin(&store.inner.database.copying);
     load(&store, 1..2);
     assert!(store.pause().is_zero(), "the log is short");
     let mut pauses = Vec::new();
@@ -246,7 +248,10 @@ fn a_digest_holds_the_log_as_a_copy_does() {
     let mut seen = None;
     let mut viewed = || {
         load(&store, 1..200);
-        seen = Some((store.pause(), store.database.pinned_error().to_string()));
+        seen = Some((
+            store.pause(),
+            store.inner.database.pinned_error().to_string(),
+        ));
     };
     store.digest(&AtomicBool::new(false), &mut viewed).unwrap();
     let (pause, blamed) = seen.unwrap();
@@ -260,7 +265,7 @@ fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
     load(&store, 1..20);
     // SQLite's own limit: the same error, at the same places.
     let limit = |pages: i64| {
-        let writer = store.database.writer.lock();
+        let writer = store.inner.database.writer.lock();
         let connection = &writer.as_ref().unwrap().connection;
         connection
             .pragma_update_and_check(None, "max_page_count", pages, |row| row.get::<_, i64>(0))
@@ -309,9 +314,9 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     assert!(store.sizes().wal.unwrap() > 0);
     store.close().unwrap();
     drop(store);
-    let reopened = SqliteBackend::open(&path, 2).unwrap();
+    let reopened = Served::new(SqliteBackend::open(&path, 2).unwrap());
     assert_eq!(reopened.applied().last_applied.unwrap().index, 109);
-    let about = reopened.database.pool.read(|connection| {
+    let about = reopened.inner.database.pool.read(|connection| {
         let records =
             "SELECT id || completed_at || source_fingerprint || record FROM aspen_migrations";
         let record: String = connection.query_row(records, [], |row| row.get(0))?;
@@ -367,7 +372,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
         .execute_batch("INSERT INTO state_machine_kv VALUES ('', 'empty'), ('a', 'b')")
         .unwrap();
     drop(legacy);
-    let store = SqliteBackend::open(&path, 2).unwrap();
+    let store = Served::new(SqliteBackend::open(&path, 2).unwrap());
     assert_eq!(store.applied(), Applied::default());
     load(&store, 1..100);
     let snapshot = dir.path().join("snapshot");
@@ -384,8 +389,8 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
 fn closing_ends_a_snapshot_that_is_being_made() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
     load(&store, 1..2000);
-    store.database.stop.store(true, Ordering::Relaxed);
-    store.database.wal_monitor.stop();
+    store.inner.database.stop.store(true, Ordering::Relaxed);
+    store.inner.database.wal_monitor.stop();
     let snapshot = dir.path().join("snapshot");
     std::fs::File::create(&snapshot).unwrap();
     let ended = store.write_snapshot(&snapshot);

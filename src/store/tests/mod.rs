@@ -20,15 +20,16 @@ use std::sync::atomic::AtomicBool;
 
 use tempfile::TempDir;
 
+use super::backend::StorageBackend;
 use super::memory::Memory;
 use super::redb::RedbBackend;
 use super::sqlite::SqliteBackend;
 use super::{Range, Scrub, StateDigests, StateMachine, StorageError};
 use crate::fs::durable;
+use crate::model::entry::Outcome;
 use crate::model::entry::{Entry, Idempotent, Payload, Plain, Request};
 use crate::model::raft_metadata::LogId;
 use crate::redb::build::v3;
-use crate::rows::expected;
 use crate::sqlite::build;
 
 /// A backend.
@@ -175,5 +176,35 @@ pub(super) fn contents(store: &StateMachine) -> BTreeMap<String, String> {
         if !page.more {
             return all;
         }
+    }
+}
+
+impl StateMachine {
+    /// Applies the entries, and returns their outcomes alone.
+    pub(crate) fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+        let effects = self.apply_entries(entries)?.into_iter();
+        Ok(effects.map(|effect| effect.outcome).collect())
+    }
+}
+
+/// A state machine for the tests of one backend, which also look inside that backend.
+pub(super) struct Served<B> {
+    pub(super) inner: Arc<B>,
+    state: StateMachine,
+}
+
+impl<B: StorageBackend + 'static> Served<B> {
+    pub(super) fn new(backend: B) -> Self {
+        let inner = Arc::new(backend);
+        let state = StateMachine::new(inner.clone());
+        Self { inner, state }
+    }
+}
+
+impl<B> std::ops::Deref for Served<B> {
+    type Target = StateMachine;
+
+    fn deref(&self) -> &StateMachine {
+        &self.state
     }
 }

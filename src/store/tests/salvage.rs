@@ -10,6 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::faults::{PAGE_BYTES, entries};
 use super::{Fixture, contents, file, set};
+use crate::Backend;
 use crate::datafile::reader::Source;
 use crate::datafile::reader::salvage::salvage;
 use crate::model::entry::{Entry, Payload, Request};

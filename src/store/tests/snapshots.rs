@@ -416,7 +416,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
                 .unwrap();
             let snapshot = fixture.empty_file("snapshot");
             other.store.write_snapshot(&snapshot).unwrap();
-            let name = "storage::tests::snapshots::install_in_a_process_of_its_own";
+            let name = "store::tests::snapshots::install_in_a_process_of_its_own";
             let child = Command::new(std::env::current_exe().unwrap())
                 .args([name, "--exact", "--ignored", "--nocapture"])
                 .env("ASPEN_TEST_INSTALL_DIR", fixture.dir.path())

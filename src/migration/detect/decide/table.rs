@@ -1,5 +1,5 @@
 //! Decides what to do with the files on disk: a pure function that holds the whole decision table.
-//! Nothing here touches a file. The plan of a start is in `planner::plan`.
+//! Nothing here touches a file. The plan of a start is in `detect::plan`.
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
 use crate::config::values::Backend;

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::store::StateMachine as _;
 use crate::store::sqlite::tests::{LARGE_THRESHOLD, entry, fixture};
 use crate::telemetry::tests::text_of;
 
@@ -55,7 +54,7 @@ fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
 #[test]
 fn an_idle_checkpoint_does_not_block_writes_that_have_begun_again() {
     let (_dir, store) = fixture(LARGE_THRESHOLD);
-    let database = &store.database;
+    let database = &store.inner.database;
     let blocks_the_writer = |commits| {
         let checkpointer = database.checkpointer.lock();
         let priority = Priority::WhileIdle { commits };

@@ -18,12 +18,12 @@ fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_c
     store.close().unwrap();
     assert_ne!(std::fs::read(&path).unwrap(), on_disk);
     std::fs::write(&path, on_disk).unwrap();
-    let store = SqliteBackend::open(&path, 3).unwrap();
+    let store = Served::new(SqliteBackend::open(&path, 3).unwrap());
     assert_eq!(store.persist().unwrap().unwrap().index, 1);
     store.checkpoint().unwrap();
     store.close().unwrap();
     drop(shell);
-    let store = SqliteBackend::open(&path, 3).unwrap();
+    let store = Served::new(SqliteBackend::open(&path, 3).unwrap());
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
 }
@@ -55,8 +55,8 @@ fn rows(connection: &Connection, like: &str) -> usize {
 }
 
 /// Makes SQLite write pages to the log in the middle of a transaction.
-fn with_a_small_cache(store: &SqliteBackend) {
-    let writer = store.database.writer.lock();
+fn with_a_small_cache(store: &Served<SqliteBackend>) {
+    let writer = store.inner.database.writer.lock();
     let connection = &writer.as_ref().unwrap().connection;
     connection.pragma_update(None, "cache_size", 10).unwrap();
 }
@@ -90,7 +90,7 @@ fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
     with_a_small_cache(&store);
     store.apply(&[entry(1, "ours", "1")]).unwrap();
     let at_most = |pages: u32| {
-        let writer = store.database.writer.lock();
+        let writer = store.inner.database.writer.lock();
         let connection = &writer.as_ref().unwrap().connection;
         connection
             .pragma_update_and_check(None, "max_page_count", pages, |row| row.get::<_, i64>(0))
