@@ -13,8 +13,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use aspen::Backend;
-use aspen::internal::config::DEFAULT_FILE;
-use aspen::internal::config::KEYS;
+use aspen::internal::config::{DEFAULT_FILE, KEYS};
 use aspen::internal::names;
 use clap::builder::PossibleValuesParser;
 use clap::{Command, CommandFactory as _, ValueHint};

@@ -7,8 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-use aspen::internal::redb::Header;
-use aspen::internal::redb::{self, Scope};
+use aspen::internal::redb::{self, Header, Scope};
 use aspen::internal::{durable, names};
 
 use crate::common::{Result, read_through};

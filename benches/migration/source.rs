@@ -4,8 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::internal::names;
-use aspen::internal::redb;
+use aspen::internal::{names, redb};
 
 use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};

@@ -7,17 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use aspen::DataDir;
-use aspen::LockedDir;
-use aspen::Record;
 use aspen::internal::config::DEFAULT_LOG_KEEP;
-use aspen::internal::migration::RunInfo;
-use aspen::internal::migration::{Conversion, IfExists, convert, convert_dry};
+use aspen::internal::migration::{Conversion, IfExists, RunInfo, convert, convert_dry};
 use aspen::internal::redb::ReadOnlyOverlay;
 use aspen::internal::rows::FileKind;
-use aspen::{Backend, BackupKind, Verify};
-use aspen::{Control, MigrationEvent, Observer, Phase};
-use aspen::{MigrationOptions, prepare_keeping};
+use aspen::{
+    Backend, BackupKind, Control, DataDir, LockedDir, MigrationEvent, MigrationOptions, Observer,
+    Phase, Record, Verify, prepare_keeping,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

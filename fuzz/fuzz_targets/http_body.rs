@@ -2,8 +2,7 @@
 #![no_main]
 
 use aspen::internal::model::Plain;
-use aspen::internal::model;
-use aspen::internal::input;
+use aspen::internal::{input, model};
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;

@@ -1,7 +1,7 @@
 //! Whatever a path or a query holds, it is refused or becomes a key or a page.
 #![no_main]
 
-use aspen::internal::{input, http};
+use aspen::internal::{http, input};
 use libfuzzer_sys::fuzz_target;
 
 mod seeds;

@@ -1,9 +1,9 @@
 //! Whatever a record holds, it is refused or is exactly what is written for it.
 #![no_main]
 
-use aspen::internal::model::{Entry, Vote};
-use aspen::internal::model::IdempotencyRecord;
 use aspen::internal::model;
+use aspen::internal::model::IdempotencyRecord;
+use aspen::internal::model::{Entry, Vote};
 use libfuzzer_sys::fuzz_target;
 use redb::{ReadableDatabase as _, ReadableTable as _};
 

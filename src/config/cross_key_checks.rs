@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::SettingsConflict;
-use super::clients;
 use super::sections::{ClusterSection, Settings};
+use super::{SettingsConflict, clients};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
 /// in a row can be lost without an election.
@@ -124,9 +123,10 @@ fn unprotected_http_listener(settings: &Settings, consent: &str) -> Option<Setti
         (false, true) => "http.tls_certificate and http.tls_key",
         (false, false) => "http.tls_certificate, http.tls_key and http.token",
     };
-    let danger = match has_token {
-        true => "the token and the data would travel unencrypted",
-        false => "anyone there could read and write everything",
+    let danger = if has_token {
+        "the token and the data would travel unencrypted"
+    } else {
+        "anyone there could read and write everything"
     };
     // The conflict is not reported if the value of a related key was refused. Without TLS, the
     // conflict exists whatever the token is, so a refused token must not hide it.

@@ -161,9 +161,10 @@ fn empty_secrets(empty: &[(&str, String)], is_set: impl Fn(&str) -> bool) -> Vec
 pub(crate) fn without_conflicts(
     (loaded, conflicts): (LoadedConfig, Vec<ConfigProblem>),
 ) -> Result<LoadedConfig, ConfigError> {
-    match conflicts.is_empty() {
-        true => Ok(loaded),
-        false => Err(ConfigError::Invalid(conflicts)),
+    if conflicts.is_empty() {
+        Ok(loaded)
+    } else {
+        Err(ConfigError::Invalid(conflicts))
     }
 }
 

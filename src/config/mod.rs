@@ -323,14 +323,11 @@ impl LoadedConfig {
                 return None;
             };
             let (key, origin) = (&fragment.path, &fragment.origin);
-            let sentence = match fragment.key.secret {
-                true => {
-                    format!("{key} in {origin} {warning}; {key}_file names a file that holds it")
-                }
-                false => {
-                    let value = report::shown(fragment.key, &fragment.value);
-                    format!("{key} = {value} in {origin} {warning}")
-                }
+            let sentence = if fragment.key.secret {
+                format!("{key} in {origin} {warning}; {key}_file names a file that holds it")
+            } else {
+                let value = report::shown(fragment.key, &fragment.value);
+                format!("{key} = {value} in {origin} {warning}")
             };
             Some((key.as_str(), sentence))
         });

@@ -90,9 +90,10 @@ fn removal_obstacle(path: &Path) -> Option<Obstacle> {
     let is_refused = checked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
     let dir = directory_handle::open_directory(parent(path)).and_then(|dir| dir.metadata());
     let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
-    is_refused.then_some(match is_sticky {
-        true => Obstacle::Sticky,
-        false => Obstacle::Refused,
+    is_refused.then_some(if is_sticky {
+        Obstacle::Sticky
+    } else {
+        Obstacle::Refused
     })
 }
 

@@ -262,9 +262,10 @@ impl<'p> DirectoryEntry<'p> {
     /// Opens the regular file of this name. `access` must not contain `O_CREAT`.
     pub(crate) fn open(&self, access: OFlag) -> io::Result<File> {
         let file = self.open_any(access)?;
-        match file.metadata()?.is_file() {
-            true => Ok(file),
-            false => Err(not_regular()),
+        if file.metadata()?.is_file() {
+            Ok(file)
+        } else {
+            Err(not_regular())
         }
     }
 

@@ -111,9 +111,10 @@ pub(super) fn context<T>(result: io::Result<T>, operation: &'static str, path: &
 /// exhausted; this function names the real cause.
 pub(super) fn explained(error: io::Error, path: &Path) -> io::Error {
     let is_full = error.kind() == io::ErrorKind::StorageFull;
-    match is_full && free_inodes(parent(path)) == Some(0) {
-        true => io::Error::new(error.kind(), Exhausted::Inodes),
-        false => error,
+    if is_full && free_inodes(parent(path)) == Some(0) {
+        io::Error::new(error.kind(), Exhausted::Inodes)
+    } else {
+        error
     }
 }
 
@@ -234,12 +235,13 @@ pub(crate) fn watch(path: &Path) -> Result<()> {
 
 /// Fails unless the name still leads to the file that was examined.
 fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
-    match is_name_of(path, examined)? {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if is_name_of(path, examined)? {
+        Ok(())
+    } else {
+        Err(io::Error::other(
             "another program replaced or removed the file after it was examined; stop that program, \
              then try again",
-        )),
+        ))
     }
 }
 

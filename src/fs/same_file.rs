@@ -356,9 +356,12 @@ mod tests {
         for by_rename in [true, false] {
             write(&path, "examined").unwrap();
             let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
-            let save = |_: &File| match by_rename {
-                true => write(&saved, "newer").and_then(|()| std::fs::rename(&saved, &path)),
-                false => write(&path, "newer"),
+            let save = |_: &File| {
+                if by_rename {
+                    write(&saved, "newer").and_then(|()| std::fs::rename(&saved, &path))
+                } else {
+                    write(&path, "newer")
+                }
             };
             assert!(
                 !examined

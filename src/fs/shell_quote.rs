@@ -22,10 +22,11 @@ pub(crate) fn path(path: &Path) -> String {
 #[must_use]
 pub(crate) fn path_bytes(path: &Path) -> Vec<u8> {
     let bytes = path.as_os_str().as_bytes();
-    let bytes = match bytes.starts_with(b"-") {
+    let bytes = if bytes.starts_with(b"-") {
         // A program would take it for an option.
-        true => [b"./".as_slice(), bytes].concat(),
-        false => bytes.to_vec(),
+        [b"./".as_slice(), bytes].concat()
+    } else {
+        bytes.to_vec()
     };
     // Only a zero byte cannot be quoted, and no path has one.
     shlex::bytes::try_quote(&bytes).map_or_else(|_| bytes.clone(), |quoted| quoted.to_vec())

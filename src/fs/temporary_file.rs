@@ -46,9 +46,10 @@ impl TemporaryFile {
     /// Locks the file, and fails if another program has taken it for a leftover. Call this before the
     /// rename, and after redb had the file open: redb takes the same lock and releases it.
     pub(crate) fn lock_and_check_name(&self) -> Result<(), TemporaryError> {
-        match !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
-            true => Ok(()),
-            false => Err(TemporaryError::InUse(self.path.clone())),
+        if !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
+            Ok(())
+        } else {
+            Err(TemporaryError::InUse(self.path.clone()))
         }
     }
 

@@ -11,8 +11,7 @@ use axum::response::Response;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
-use super::messages::error::ApiError;
-use super::messages::error::Code;
+use super::messages::error::{ApiError, Code};
 use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;
 use super::*;
@@ -143,9 +142,10 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
         let allowed: BTreeSet<_> = allowed.map(str::to_owned).collect();
         assert_eq!(allowed, methods, "{path}");
         let error = &json(response).await["error"];
-        match is_legacy(&path) {
-            true => assert!(error.is_string(), "{path}"),
-            false => assert_eq!(error["code"], "method_not_allowed"),
+        if is_legacy(&path) {
+            assert!(error.is_string(), "{path}")
+        } else {
+            assert_eq!(error["code"], "method_not_allowed")
         }
     }
 }

@@ -9,9 +9,10 @@ pub(crate) fn is_input(path: &Path) -> bool {
 
 /// The file to open for reading `path`.
 pub(crate) fn or_standard_input(path: &Path) -> &Path {
-    match is_input(path) {
-        true => Path::new("/dev/stdin"),
-        false => path,
+    if is_input(path) {
+        Path::new("/dev/stdin")
+    } else {
+        path
     }
 }
 
@@ -22,8 +23,9 @@ pub(crate) fn is_output(path: &Path) -> bool {
 
 /// For the parser of an option whose path cannot be a stream.
 pub(crate) fn refuse(path: PathBuf) -> Result<PathBuf, &'static str> {
-    match is_input(&path) || is_output(&path) {
-        true => Err("this must be a path on a disk, not standard input or output (./- is a name)"),
-        false => Ok(path),
+    if is_input(&path) || is_output(&path) {
+        Err("this must be a path on a disk, not standard input or output (./- is a name)")
+    } else {
+        Ok(path)
     }
 }

@@ -38,12 +38,14 @@ fn break_hard_link_via(
     let mut done = 0;
     let result = ExaminedFile::break_hard_link(path, temporary, &mut |more| {
         done += more;
-        match control.stopped() {
-            true => Err(ErrorKind::Interrupted.into()),
-            // A reflink copies everything in one step, and needs no space.
-            false if lacks_space && done < metadata.len() => Err(ErrorKind::StorageFull.into()),
-            false => Ok(()),
+        if control.stopped() {
+            return Err(ErrorKind::Interrupted.into());
         }
+        // A reflink copies everything in one step, and needs no space.
+        if lacks_space && done < metadata.len() {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        Ok(())
     });
     match result {
         Ok(true) => Ok(()),

@@ -20,10 +20,11 @@ pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
     if !durable::metadata(&retired).is_ok_and(|metadata| metadata.is_file()) {
         return Ok(());
     }
-    match durable::exists(&path) {
+    if durable::exists(&path) {
         // Another file now has the original name. Keep the half-retired source as a backup.
-        true => durable::rename_new(&retired, &free_backup_name(&path))?,
-        false => durable::rename_new(&retired, &path)?,
+        durable::rename_new(&retired, &free_backup_name(&path))?
+    } else {
+        durable::rename_new(&retired, &path)?
     }
     Ok(durable::fsync_parent(&path)?)
 }

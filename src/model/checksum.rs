@@ -50,9 +50,10 @@ impl RowSum {
     }
 
     pub(crate) fn record(name: &str, record: &[u8]) -> Self {
-        match Self::covers(name) {
-            true => Self::of(4, name, record),
-            false => Self::default(),
+        if Self::covers(name) {
+            Self::of(4, name, record)
+        } else {
+            Self::default()
         }
     }
 }

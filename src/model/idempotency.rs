@@ -25,7 +25,7 @@ use super::raft_metadata::{self, RecordError};
 pub(crate) const MAX_RECORDS: u64 = 1 << 18;
 /// Small enough for a test to reach.
 #[cfg(test)]
-pub const MAX_RECORDS: u64 = 24;
+pub(crate) const MAX_RECORDS: u64 = 24;
 
 /// Maximum total bytes of all records except the oldest one. This bounds memory and snapshots even
 /// if all records are conflicts with the longest values: 15,000 of these fit.
@@ -33,7 +33,7 @@ pub const MAX_RECORDS: u64 = 24;
 pub(crate) const MAX_BYTES: u64 = 64 << 20;
 /// Small enough for a test to reach.
 #[cfg(test)]
-pub const MAX_BYTES: u64 = 40 << 10;
+pub(crate) const MAX_BYTES: u64 = 40 << 10;
 
 /// Bytes that are counted for a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 64;

@@ -52,9 +52,10 @@ impl MetadataSize {
     /// When all records together have too many bytes.
     pub(crate) fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
         self.0 = self.0.saturating_add(bytes).saturating_add(OVERHEAD_BYTES);
-        match self.0 > MAX_METADATA_BYTES {
-            true => Err(TooMuchMetadata),
-            false => Ok(()),
+        if self.0 > MAX_METADATA_BYTES {
+            Err(TooMuchMetadata)
+        } else {
+            Ok(())
         }
     }
 }
@@ -185,9 +186,10 @@ pub(crate) fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
         decode(FEATURE_LEVEL, bytes)?,
         compatibility::feature_level(),
     );
-    match found <= known {
-        true => Ok(found),
-        false => Err(RecordError::LaterRelease { found, known }),
+    if found <= known {
+        Ok(found)
+    } else {
+        Err(RecordError::LaterRelease { found, known })
     }
 }
 

@@ -217,20 +217,22 @@ pub(crate) fn read_all<T: PemObject>(
     let pem = read_file(path, wanted)?;
     let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     let read = read.map_err(|source| pem_error(path, wanted, source))?;
-    match read.is_empty() {
-        true => Err(pem_error(path, wanted, pem::Error::NoItemsFound)),
-        false => Ok(read),
+    if read.is_empty() {
+        Err(pem_error(path, wanted, pem::Error::NoItemsFound))
+    } else {
+        Ok(read)
     }
 }
 
 fn read_file(path: &Path, (what, setting): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
     let read = durable::read_regular_following_links(path, MAX_BYTES + 1).and_then(|bytes| {
         // A truncated revocation list could lack a revoked certificate.
-        match bytes.len() as u64 > MAX_BYTES {
-            true => Err(io::Error::other(format!(
+        if bytes.len() as u64 > MAX_BYTES {
+            Err(io::Error::other(format!(
                 "it has more than {MAX_BYTES} bytes"
-            ))),
-            false => Ok(encoding::pem(&bytes)),
+            )))
+        } else {
+            Ok(encoding::pem(&bytes))
         }
     });
     read.map_err(|source| TlsError::Read {

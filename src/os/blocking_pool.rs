@@ -156,9 +156,10 @@ pub(crate) async fn compute<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    match bytes <= SMALL_BYTES {
-        true => Ok(work()),
-        false => COMPUTE.run(work).await,
+    if bytes <= SMALL_BYTES {
+        Ok(work())
+    } else {
+        COMPUTE.run(work).await
     }
 }
 

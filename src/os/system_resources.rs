@@ -188,9 +188,10 @@ pub(crate) fn prepare() -> Result<(), TooFewFiles> {
     };
     let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     let found = if raised.is_ok() { hard } else { soft };
-    match found < MIN_OPEN_FILES {
-        true => Err(TooFewFiles { found }),
-        false => Ok(()),
+    if found < MIN_OPEN_FILES {
+        Err(TooFewFiles { found })
+    } else {
+        Ok(())
     }
 }
 

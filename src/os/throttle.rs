@@ -60,9 +60,10 @@ impl Throttle {
     fn rest_after(&self, elapsed: Duration) -> Duration {
         let in_period = u64::from(elapsed.subsec_micros()) % PERIOD_MICROS;
         let percent = u64::from(self.percent());
-        match in_period * 100 < percent * PERIOD_MICROS {
-            true => Duration::ZERO,
-            false => Duration::from_micros(PERIOD_MICROS - in_period),
+        if in_period * 100 < percent * PERIOD_MICROS {
+            Duration::ZERO
+        } else {
+            Duration::from_micros(PERIOD_MICROS - in_period)
         }
     }
 }

@@ -70,9 +70,10 @@ impl SharedState {
 
     /// The time at which writes stop waiting for `lock`.
     fn deadline(&self, lock: &Lock) -> Instant {
-        match self.run.is_about_to_stop() {
-            true => lock.since,
-            false => lock.since + LOCK_TIME,
+        if self.run.is_about_to_stop() {
+            lock.since
+        } else {
+            lock.since + LOCK_TIME
         }
     }
 

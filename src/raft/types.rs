@@ -61,9 +61,10 @@ pub(super) fn to_vote(vote: &RaftVote<RaftLeaderId>) -> Vote {
 }
 
 pub(super) fn from_vote(vote: Vote) -> RaftVote<RaftLeaderId> {
-    match vote.committed {
-        true => RaftVote::new_committed(vote.term, vote.node_id),
-        false => RaftVote::new(vote.term, vote.node_id),
+    if vote.committed {
+        RaftVote::new_committed(vote.term, vote.node_id)
+    } else {
+        RaftVote::new(vote.term, vote.node_id)
     }
 }
 

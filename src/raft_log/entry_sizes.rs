@@ -72,12 +72,13 @@ impl EntrySizes {
         if index <= first.index {
             return;
         }
-        let beginning = match index < self.end.index {
-            true => self.point_at(index),
-            false => Point {
+        let beginning = if index < self.end.index {
+            self.point_at(index)
+        } else {
+            Point {
                 index,
                 bytes: self.end.bytes,
-            },
+            }
         };
         self.points.retain(|point| point.index > index);
         self.points.push_front(beginning);

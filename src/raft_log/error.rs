@@ -127,17 +127,18 @@ impl LogError {
     pub(super) fn of(operation: &'static str, path: &Path, source: redb::Error) -> Self {
         let (path, full) = (path.to_owned(), is_full_redb(&source));
         let source = Arc::new(source);
-        match full {
-            true => Self::Full {
+        if full {
+            Self::Full {
                 operation,
                 path,
                 source,
-            },
-            false => Self::Redb {
+            }
+        } else {
+            Self::Redb {
                 operation,
                 path,
                 source,
-            },
+            }
         }
     }
 

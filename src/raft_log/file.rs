@@ -248,9 +248,10 @@ impl LogFile {
             }
             read.bytes += bytes.len() as u64;
             read.entries.push(bytes.into());
-            match expected + 1 < to {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if expected + 1 < to {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         };
         self.scan(RAFT_LOG, &from.to_le_bytes(), &mut take)?;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk_interface::Disk;
-use super::queue::{Group, JobResult, LogChange, Operation, WriteQueue};
+use super::queue::{Combined, Group, JobResult, LogChange, Operation, WriteQueue};
 use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
 use super::{Done, LogError};
@@ -218,11 +218,10 @@ impl QueueWriter {
         let WalState::Active(wal) = &mut self.wal_state else {
             return Ok(Some(changes));
         };
-        let Some(entries) = LogChange::appended_entries(&changes) else {
-            return Ok(Some(changes));
-        };
-        let Some((first, entries)) = entries else {
-            return Ok(None);
+        let (first, entries) = match LogChange::combined(&changes) {
+            Combined::Nothing => return Ok(None),
+            Combined::Appends { first, entries } => (first, entries),
+            Combined::Mixed => return Ok(Some(changes)),
         };
         if !wal.accepts(&entries) {
             return Ok(Some(changes));

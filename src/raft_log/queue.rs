@@ -279,23 +279,45 @@ impl QueuedLog {
     }
 }
 
+/// What the changes of one group do together.
+pub(super) enum Combined<'a> {
+    Nothing,
+    /// They only append these `entries`, of which the first has the index `first`.
+    Appends {
+        first: u64,
+        entries: Vec<&'a Encoded>,
+    },
+    /// One of them is not an append.
+    Mixed,
+}
+
 impl LogChange {
-    /// If `changes` only append entries, returns the index of the first entry and all the entries.
-    /// Returns `Some(None)` if they change nothing, and `None` if one of them is not an append.
-    pub(super) fn appended_entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {
-        let mut appended: Option<(u64, Vec<&Encoded>)> = None;
+    /// What `changes` do together. Only appends can go to the write-ahead log.
+    pub(super) fn combined(changes: &[Self]) -> Combined<'_> {
+        let mut combined = Combined::Nothing;
         for change in changes {
-            match change {
-                Self::Append { first, entries } => {
-                    let (start, all) = appended.get_or_insert_with(|| (*first, Vec::new()));
+            match (change, &mut combined) {
+                (Self::Nothing, _) => {}
+                (
+                    Self::Append { first, entries },
+                    Combined::Appends {
+                        first: start,
+                        entries: all,
+                    },
+                ) => {
                     assert_invariant(*start + all.len() as u64 == *first, "a record has no gap");
                     all.extend(entries);
                 }
-                Self::Nothing => {}
-                _ => return None,
+                (Self::Append { first, entries }, _) => {
+                    combined = Combined::Appends {
+                        first: *first,
+                        entries: entries.iter().collect(),
+                    };
+                }
+                _ => return Combined::Mixed,
             }
         }
-        Some(appended)
+        combined
     }
 
     /// The number of entries that this change appends, and their bytes.

@@ -50,8 +50,7 @@ use super::disk_interface::{Disk, DiskFile};
 use super::recent_entries::Encoded;
 use super::tables::{MetaTable, decode};
 use super::{LogError, error};
-use crate::fs::RESERVE_BYTES;
-use crate::fs::{durable, names};
+use crate::fs::{RESERVE_BYTES, durable, names};
 use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
 use crate::telemetry::counters;
@@ -323,16 +322,17 @@ pub(super) fn require_flushed(
         flushed_id != Some(&record.id.to_le_bytes())
             && last.is_none_or(|last| record.first > last.index)
     };
-    match records.any(is_newer) {
-        true => Err(error::corrupt(
+    if records.any(is_newer) {
+        Err(error::corrupt(
             path,
             format!(
                 "it is an older copy, and acknowledged entries are in {}: put back the log file \
                  that belongs to this write-ahead log",
                 wal.display()
             ),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

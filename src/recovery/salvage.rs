@@ -16,8 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::new_cluster::bootstrap_cluster;
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
-use crate::datafile::reader::Source;
-use crate::datafile::reader::salvage;
+use crate::datafile::reader::{Source, salvage};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names::{self, DataDir};
 use crate::fs::temporary_file::TemporaryFile;

@@ -111,13 +111,14 @@ impl Trees<'_> {
         };
         match self.fallback(&header) {
             Some(earlier) if self.first_corrupt_page(&header, &earlier)?.is_none() => {
-                match earlier.user_root() == commit.user_root() {
+                if earlier.user_root() == commit.user_root() {
                     // Only redb's own trees are torn.
-                    true => Ok(()),
-                    false => Err(SourceError::LastCommitCorrupt {
+                    Ok(())
+                } else {
+                    Err(SourceError::LastCommitCorrupt {
                         path: self.path.to_owned(),
                         transaction: commit.transaction_id,
-                    }),
+                    })
                 }
             }
             _ => Err(self.error(TreeError::Checksum(page))),

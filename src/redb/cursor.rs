@@ -102,9 +102,10 @@ impl CheckedTable {
             page = self.read_child(&page, page.first_from(key)?)?;
         }
         let n = page.first_from(key)?;
-        match n < page.slots() && page.key(n)? == key {
-            true => Ok(Some(page.value(n)?.to_vec())),
-            false => Ok(None),
+        if n < page.slots() && page.key(n)? == key {
+            Ok(Some(page.value(n)?.to_vec()))
+        } else {
+            Ok(None)
         }
     }
 
@@ -219,9 +220,10 @@ impl CheckedPage {
     }
 
     fn key(&self, n: usize) -> Result<&[u8], TreeError> {
-        let key = match self.is_branch() {
-            true => page::separator(&self.bytes, self.tree, n),
-            false => page::key(&self.bytes, self.tree, n),
+        let key = if self.is_branch() {
+            page::separator(&self.bytes, self.tree, n)
+        } else {
+            page::key(&self.bytes, self.tree, n)
         };
         key.ok_or_else(|| self.malformed("has a key that lies outside the page"))
     }

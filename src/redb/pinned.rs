@@ -60,9 +60,12 @@ impl PinnedCommit {
     /// Checks the pages of all tables but a legacy node's snapshots, which nothing reads. Calls
     /// `step` for each row, and ends if that returns true.
     pub(crate) fn verify(&self, step: &dyn Fn() -> bool) -> Result<(), redb::Error> {
-        let mut sink = |_: &[u8], _: &[u8]| match step() {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        let mut sink = |_: &[u8], _: &[u8]| {
+            if step() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         };
         for (_, table) in self.tables()?.iter().filter(|(name, _)| *name != SNAPSHOTS) {
             table

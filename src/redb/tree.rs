@@ -427,9 +427,10 @@ impl<'a> Walk<'a> {
             Some(_) => name == Some(SAVEPOINTS),
             None => false,
         };
-        match is_foreign || self.tables > MAX_TABLES {
-            true => Err(TreeError::Foreign),
-            false => Ok(()),
+        if is_foreign || self.tables > MAX_TABLES {
+            Err(TreeError::Foreign)
+        } else {
+            Ok(())
         }
     }
 

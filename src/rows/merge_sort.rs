@@ -104,9 +104,10 @@ impl Sorter {
     /// Ends the group that was read at `position` of the source.
     pub(crate) fn end_group(&mut self, position: u64) -> io::Result<()> {
         self.buffered.end_group(position);
-        match self.buffered.bytes.len() < self.run_bytes {
-            true => Ok(()),
-            false => self.end_run(),
+        if self.buffered.bytes.len() < self.run_bytes {
+            Ok(())
+        } else {
+            self.end_run()
         }
     }
 
@@ -293,9 +294,10 @@ impl Sorted {
                 heap.push(Reverse((key.to_vec(), n)));
             }
         }
-        match order.finish() == self.order {
-            true => Ok(()),
-            false => Err(Unsortable::OutOfOrder),
+        if order.finish() == self.order {
+            Ok(())
+        } else {
+            Err(Unsortable::OutOfOrder)
         }
     }
 }
@@ -369,9 +371,10 @@ impl Run<'_> {
         self.used += HEADER_BYTES + length;
         let (head, covered) = self.bytes[start..self.used].split_at(POSITION_OFFSET);
         let (position, rows) = covered.split_first_chunk::<8>().ok_or_else(corrupt)?;
-        match head[8..] == xxh3_64(covered).to_le_bytes() {
-            true => Ok((u64::from_le_bytes(*position), rows)),
-            false => Err(corrupt()),
+        if head[8..] == xxh3_64(covered).to_le_bytes() {
+            Ok((u64::from_le_bytes(*position), rows))
+        } else {
+            Err(corrupt())
         }
     }
 

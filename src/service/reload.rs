@@ -137,21 +137,23 @@ impl Configuration {
             _ => ", tokens",
         };
         let (old, new) = (&self.loaded.settings, &loaded.settings);
-        let share = match node.is_some_and(Node::is_migrating) {
-            true => format!(
+        let share = if node.is_some_and(Node::is_migrating) {
+            format!(
                 ", a share of {} % for the migration",
                 new.migration.share_percent
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         let mut needs_restart = old.changes_that_need_a_restart(new);
         if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
             // A node that is still starting uses the secret and certificates of the old settings.
             needs_restart.push("[cluster]");
         }
-        let restart_note = match needs_restart.is_empty() {
-            true => "nothing needs a restart".to_owned(),
-            false => format!("a restart is needed for {}", needs_restart.join(", ")),
+        let restart_note = if needs_restart.is_empty() {
+            "nothing needs a restart".to_owned()
+        } else {
+            format!("a restart is needed for {}", needs_restart.join(", "))
         };
         tracing::info!(
             target: "aspen::service::reload",

@@ -226,11 +226,12 @@ fn removal_advice(unknown: &[SchemaObject], path: &Path) -> String {
     let sqlite3 = shell_quote::sqlite3(path);
     let drops: Vec<_> = unknown.iter().map(SchemaObject::drop_statement).collect();
     let command = format!("{sqlite3} {}", shell_quote::word(&drops.join("; ")));
-    match unknown.iter().any(|object| object.kind == "table") {
-        true => format!(
+    if unknown.iter().any(|object| object.kind == "table") {
+        format!(
             "copy what you need of it ({sqlite3} .dump prints all data), then remove it: {command}"
-        ),
-        false => format!("remove it: {command}"),
+        )
+    } else {
+        format!("remove it: {command}")
     }
 }
 

@@ -101,9 +101,10 @@ pub(crate) fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
         .prepare_cached("PRAGMA user_version")?
         .query_row([], |row| row.get::<_, i32>(0))?;
     let recorded = recorded.cast_unsigned();
-    Ok(match recorded != 0 && is_at_most(applied, recorded) {
-        true => recorded,
-        false => applied,
+    Ok(if recorded != 0 && is_at_most(applied, recorded) {
+        recorded
+    } else {
+        applied
     })
 }
 

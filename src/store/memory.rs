@@ -18,13 +18,13 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::StateDigests;
 use super::apply::{MetadataChange, Rows, apply};
-use super::backend::FullScan;
-use super::backend::{BackendFile, ReadView, StorageBackend};
+use super::backend::{BackendFile, FullScan, ReadView, StorageBackend};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
-use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
+use super::{
+    Applied, Effect, Query, QueryResult, Range, StateDigests, StorageError, snapshot_file,
+};
 use crate::config::values::Backend;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};

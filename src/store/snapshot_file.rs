@@ -15,10 +15,9 @@ use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
 use crate::rows::metadata::Metadata;
 use crate::rows::stream::{self, RowSender};
-use crate::sqlite::build;
 use crate::sqlite::build::Purpose;
 use crate::sqlite::vfs::checked_pages;
-use crate::sqlite::{self, OpenError};
+use crate::sqlite::{self, OpenError, build};
 
 impl From<&Metadata> for Applied {
     fn from(metadata: &Metadata) -> Self {

@@ -5,8 +5,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::process::Command;
 
-use aspen::DataDir;
-use aspen::LockedDir;
+use aspen::{DataDir, LockedDir};
 
 use aspen::internal::durable::{self, Copied};
 

@@ -4,8 +4,7 @@
 use std::path::Path;
 
 use aspen::internal::config::DEFAULT_LOG_KEEP;
-use aspen::internal::model::{self, LogId};
-use aspen::internal::model::{Change, Entry, Payload};
+use aspen::internal::model::{self, Change, Entry, LogId, Payload};
 use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver};
 use common::client::{put, value};
 use common::fixture::{self, Scratch};

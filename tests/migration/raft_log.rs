@@ -6,13 +6,10 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aspen::Control;
-use aspen::DataDir;
-use aspen::Exit;
-use aspen::NoObserver;
-use aspen::{Backend, BackupKind, Verify};
-use aspen::{LockError, LockedDir};
-use aspen::{MigrationError, MigrationOptions, Prepared, prepare};
+use aspen::{
+    Backend, BackupKind, Control, DataDir, Exit, LockError, LockedDir, MigrationError,
+    MigrationOptions, NoObserver, Prepared, Verify, prepare,
+};
 use common::fixture::{self, Scratch, scratch};
 use common::{contents, each, listing, read};
 

@@ -6,16 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use aspen::Backend;
-use aspen::Control;
-use aspen::DataDir;
-use aspen::LockedDir;
-use aspen::MigrationOptions;
 use aspen::internal::config::{Protection, Secret};
 use aspen::internal::live::{self, StorageToOpen};
 use aspen::internal::model::Request;
 use aspen::internal::raft::{self, CommandError, Consistency, Node};
 use aspen::internal::store::{self, CatchUp, StateDigests, StateMachine};
+use aspen::{Backend, Control, DataDir, LockedDir, MigrationOptions, NoObserver};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -26,7 +22,6 @@ use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
 use crate::probes::{self, Probe};
 use crate::space;
-use aspen::NoObserver;
 
 const PORT: u16 = 7000;
 /// How long a leader may be silent.

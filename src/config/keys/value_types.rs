@@ -136,9 +136,12 @@ impl SettingKind {
         let whole_text = || raw.text().ok_or(ParseError::Invalid);
         let bare = raw.bare()?;
         let word = || words::visible(&bare);
-        let within = |range: &RangeInclusive<u64>, n| match range.contains(&n) {
-            true => Ok(Value::from(n)),
-            false => Err(ParseError::Invalid),
+        let within = |range: &RangeInclusive<u64>, n| {
+            if range.contains(&n) {
+                Ok(Value::from(n))
+            } else {
+                Err(ParseError::Invalid)
+            }
         };
         let value = match (self, unit) {
             (Self::Path, _) => return read_path(whole_text()?),

@@ -272,9 +272,10 @@ impl<'a> Edits<'a> {
             Form::Inline(table, start) => {
                 let at = start + 1..start + 1;
                 let follows = self.splices.iter().any(|(range, _)| *range == at);
-                let (before, after) = match table.is_empty() {
-                    true => (if follows { "," } else { "" }, ""),
-                    false => ("", ","),
+                let (before, after) = if table.is_empty() {
+                    (if follows { "," } else { "" }, "")
+                } else {
+                    ("", ",")
                 };
                 let insert = format!("{before} {}{after}", missing.join(", "));
                 self.splices.push((at, insert));

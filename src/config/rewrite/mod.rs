@@ -266,9 +266,10 @@ fn explain_refusal(error: &io::Error, is_linked: bool) -> io::Error {
             .to_owned(),
         _ => error.to_string(),
     };
-    let links = match is_linked {
-        true => "; the file is not rewritten in place, because it has another hard link",
-        false => "",
+    let links = if is_linked {
+        "; the file is not rewritten in place, because it has another hard link"
+    } else {
+        ""
     };
     io::Error::new(error.kind(), reason + links)
 }

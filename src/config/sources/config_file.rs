@@ -11,8 +11,7 @@ use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::legacy;
 use crate::config::{ConfigError, legacy_unit};
 use crate::fs::durable;
-use crate::input::encoding;
-use crate::input::{path, standard_stream};
+use crate::input::{encoding, path, standard_stream};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";

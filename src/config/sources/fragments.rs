@@ -208,9 +208,12 @@ impl ConfigSource {
                 continue;
             }
             let value_at = || place(item.span());
-            let raw = item.as_value().map(|value| match value.is_float() {
-                true => Raw::Float(value.span().and_then(|at| text.get(at)).unwrap_or_default()),
-                false => Raw::Toml(value),
+            let raw = item.as_value().map(|value| {
+                if value.is_float() {
+                    Raw::Float(value.span().and_then(|at| text.get(at)).unwrap_or_default())
+                } else {
+                    Raw::Toml(value)
+                }
             });
             let Some(known) = key_names::lookup(&path) else {
                 if self.add_unknown(&path, item, raw, name_at())
@@ -327,9 +330,10 @@ impl ConfigSource {
             }
             Err(parse_error) => parse_error,
         };
-        let found = match key.secret {
-            true => "a value that is not shown".into(),
-            false => raw.to_string(),
+        let found = if key.secret {
+            "a value that is not shown".into()
+        } else {
+            raw.to_string()
         };
         let mut message = parse_error.message(&found, &kind.expected());
         if let Some(meant) = kind.suggestion(raw) {

@@ -104,11 +104,10 @@ pub(crate) fn backup(
     let faults: Vec<_> = warnings.into_iter().chain(hook_failure).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));
-        return Err(CtlError::Transient(match is_streamed {
-            true => format!("the backup is complete and is written, but {faults}"),
-            false => {
-                format!("{path} is complete and is kept, and no older backup was removed: {faults}")
-            }
+        return Err(CtlError::Transient(if is_streamed {
+            format!("the backup is complete and is written, but {faults}")
+        } else {
+            format!("{path} is complete and is kept, and no older backup was removed: {faults}")
         }));
     }
     let removed = match options.keep {

@@ -158,18 +158,19 @@ pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         output::line("The keys are the same. The records of idempotent writes differ:")?;
         output::table(["NODE", "WRITES", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     }
-    output::line(&match same {
-        true if !strangers.is_empty() => format!(
+    let verdict = if !same {
+        format!(
+            "! The nodes differ at entry {at}: see \"When members differ\" in operate/troubleshooting.md"
+        )
+    } else if strangers.is_empty() {
+        format!("All nodes hold the same data at entry {at}.")
+    } else {
+        format!(
             "All members hold the same data at entry {at}. Not a member, so not compared: {}.",
             output::nodes(&strangers)
-        ),
-        true => format!("All nodes hold the same data at entry {at}."),
-        false => {
-            format!(
-                "! The nodes differ at entry {at}: see \"When members differ\" in operate/troubleshooting.md"
-            )
-        }
-    })?;
+        )
+    };
+    output::line(&verdict)?;
     Ok(same)
 }
 

@@ -143,12 +143,15 @@ pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<b
         Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
-    match json {
-        true => output::json(&pair)?,
+    if json {
+        output::json(&pair)?;
+    } else if io::stdout().is_terminal() {
         // A stored value must not control the terminal. A file or pipe gets it unchanged.
-        false if io::stdout().is_terminal() => output::line(&pair.value)?,
-        false if options.raw => output::raw(&pair.value),
-        false => output::raw_line(&pair.value)?,
+        output::line(&pair.value)?;
+    } else if options.raw {
+        output::raw(&pair.value);
+    } else {
+        output::raw_line(&pair.value)?;
     }
     output::require_reader()?;
     Ok(true)
@@ -217,9 +220,10 @@ pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<b
         }
         answered => answered?,
     };
-    match json {
-        true => output::json(&json!(written))?,
-        false => output::line(&format!("written at index {}", written.index))?,
+    if json {
+        output::json(&json!(written))?
+    } else {
+        output::line(&format!("written at index {}", written.index))?
     }
     Ok(true)
 }
@@ -330,9 +334,10 @@ pub(crate) fn delete(
         Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
-    match json {
-        true => output::json(&json!(removed))?,
-        false => output::line(&format!("deleted at index {}", removed.index))?,
+    if json {
+        output::json(&json!(removed))?
+    } else {
+        output::line(&format!("deleted at index {}", removed.index))?
     }
     Ok(true)
 }
@@ -454,9 +459,10 @@ pub(crate) fn export(
              that served them, {corruption}"
         )));
     }
-    match json {
-        true => output::json(&json!({ "exported": count }))?,
-        false => output::stderr_line(&format!("{} exported", output::keys(count))),
+    if json {
+        output::json(&json!({ "exported": count }))?
+    } else {
+        output::stderr_line(&format!("{} exported", output::keys(count)))
     }
     Ok(true)
 }

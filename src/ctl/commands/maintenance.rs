@@ -45,9 +45,10 @@ pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
         asked.insert(status.node_id);
         let done = compact_with_progress(client, endpoint)?;
         let (before, after) = (done.database_bytes_before, done.database_bytes_after);
-        let result = match done.compacted {
-            true => format!("from {} to {}", HumanBytes(before), HumanBytes(after)),
-            false => "nothing to compact: its state machine is in memory".to_owned(),
+        let result = if done.compacted {
+            format!("from {} to {}", HumanBytes(before), HumanBytes(after))
+        } else {
+            "nothing to compact: its state machine is in memory".to_owned()
         };
         if !json {
             output::line(&format!("node {}: {result}", status.node_id))?;

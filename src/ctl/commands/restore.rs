@@ -308,12 +308,13 @@ fn print_next_steps(
             join_command(Path::new(MEMBER_FILE), &bootstrapped.cluster_id)
         );
     }
-    let change_address_first = match is_local {
-        true => format!(
+    let change_address_first = if is_local {
+        format!(
             "Other machines cannot reach its address {peer}, so give it\n     \
              one that they can: aspenctl members add {id} HOST:PORT\n     "
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     output::line(&format!(
         "Node {id} is the only member of the new cluster {}.\n\n\

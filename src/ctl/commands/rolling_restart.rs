@@ -108,9 +108,10 @@ pub(crate) fn migrate(
         return rolling.finish(&[], "All nodes serve from SQLite already; nothing was done");
     }
     let done = rolling.restart_one_by_one(remaining)?;
-    match options.dry_run {
-        true => rolling.finish(&done, "All nodes can be migrated; nothing was done"),
-        false => rolling.finish(&done, "All nodes serve from SQLite and hold the same data"),
+    if options.dry_run {
+        rolling.finish(&done, "All nodes can be migrated; nothing was done")
+    } else {
+        rolling.finish(&done, "All nodes serve from SQLite and hold the same data")
     }
 }
 
@@ -243,9 +244,10 @@ impl<'a> Rolling<'a> {
             self.print(&format!("{endpoint}: dry run over {keys} keys"));
             remaining.push(endpoint.clone());
         }
-        match problems.is_empty() {
-            true => Ok(remaining),
-            false => Err(CtlError::Precondition(problems.join("; "))),
+        if problems.is_empty() {
+            Ok(remaining)
+        } else {
+            Err(CtlError::Precondition(problems.join("; ")))
         }
     }
 
@@ -271,9 +273,10 @@ impl<'a> Rolling<'a> {
             let restarted = next.and_then(|endpoint| self.restart_one(&endpoint, &mut done));
             if let Err(error) = restarted {
                 let done: Vec<_> = done.iter().map(u64::to_string).collect();
-                let done = match done.is_empty() {
-                    true => "none".to_owned(),
-                    false => done.join(", "),
+                let done = if done.is_empty() {
+                    "none".to_owned()
+                } else {
+                    done.join(", ")
                 };
                 let reason = format!("{}; done so far: {done}", error.node_message());
                 return Err(CtlError::Transient(reason));
@@ -342,9 +345,10 @@ impl<'a> Rolling<'a> {
             self.require_migrated(id, endpoint)?;
         }
         done.push(id);
-        match self.migrates {
-            true => self.require_same_data(),
-            false => Ok(()),
+        if self.migrates {
+            self.require_same_data()
+        } else {
+            Ok(())
         }
     }
 
@@ -428,9 +432,10 @@ impl<'a> Rolling<'a> {
         if status.uptime_seconds > restart_time.elapsed().as_secs_f64() {
             return Err("it has not restarted: the same process answers".to_owned());
         }
-        match is_ready(self.client, endpoint) {
-            true => Ok(()),
-            false => Err(status.barred.unwrap_or("it is not ready".to_owned())),
+        if is_ready(self.client, endpoint) {
+            Ok(())
+        } else {
+            Err(status.barred.unwrap_or("it is not ready".to_owned()))
         }
     }
 }

@@ -328,13 +328,13 @@ pub(crate) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
         format!("term={}, index={}", id.term, id.index)
     });
     let members: Vec<_> = verified.members.iter().map(u64::to_string).collect();
-    let verdict = match verified.format == "sqlite"
-        && verified.backed_up_at.is_none()
-        && !verified.has_checksum
-    {
-        true => "Structure and indexes are valid. The file has no checksums to verify its values.",
-        false => "Every checksum and index was verified: the file is intact.",
-    };
+    let verdict =
+        if verified.format == "sqlite" && verified.backed_up_at.is_none() && !verified.has_checksum
+        {
+            "Structure and indexes are valid. The file has no checksums to verify its values."
+        } else {
+            "Every checksum and index was verified: the file is intact."
+        };
     let rows = [
         ("File", verified.path),
         ("Format", verified.format),

@@ -118,9 +118,10 @@ fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, Pars
         None => {
             let (address, is_loopback) = address::of_api(endpoint)?;
             let sends_token = connection.token_file.is_some() && !is_loopback;
-            match connection.cacert.is_some() || sends_token {
-                true => format!("https://{address}"),
-                false => format!("http://{address}"),
+            if connection.cacert.is_some() || sends_token {
+                format!("https://{address}")
+            } else {
+                format!("http://{address}")
             }
         }
     };
@@ -142,9 +143,10 @@ fn with_those_before_the_command(parsed: &[String]) -> Vec<String> {
             word => word.strip_prefix("--endpoint=").map(str::to_owned),
         });
     }
-    match all.ends_with(parsed) && !parsed.is_empty() {
-        true => all,
-        false => parsed.to_vec(),
+    if all.ends_with(parsed) && !parsed.is_empty() {
+        all
+    } else {
+        parsed.to_vec()
     }
 }
 

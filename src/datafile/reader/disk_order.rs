@@ -157,9 +157,10 @@ fn sorted_leaves(trees: &Trees<'_>, dir: &Path) -> Result<Sorted, Unsortable> {
     }
     require_room(dir, leaves.bytes())?;
     let mut sorter = Sorter::new(durable::create_unnamed(dir)?);
-    match trees.read_leaves(&leaves, &mut |leaf| add_leaf(leaf, &mut sorter))? {
-        true => Ok(sorter.finish(leaves.order())?),
-        false => Err(Unsortable::Leaves),
+    if trees.read_leaves(&leaves, &mut |leaf| add_leaf(leaf, &mut sorter))? {
+        Ok(sorter.finish(leaves.order())?)
+    } else {
+        Err(Unsortable::Leaves)
     }
 }
 

@@ -285,9 +285,10 @@ impl Source {
             Ok(pairs) => drop(self.require_checksum(pairs)?),
         }
         self.sort();
-        match self.stop.load(Ordering::Relaxed) {
-            true => Err(SourceError::Stopped),
-            false => Ok(()),
+        if self.stop.load(Ordering::Relaxed) {
+            Err(SourceError::Stopped)
+        } else {
+            Ok(())
         }
     }
 
@@ -337,9 +338,10 @@ impl Source {
             return Ok(());
         }
         let now = identity_of(&self.path, &self.file)?;
-        match now.fingerprint == self.identity.fingerprint {
-            true => Ok(()),
-            false => Err(SourceError::Changed(self.path.clone())),
+        if now.fingerprint == self.identity.fingerprint {
+            Ok(())
+        } else {
+            Err(SourceError::Changed(self.path.clone()))
         }
     }
 
@@ -439,8 +441,9 @@ impl Source {
 
 /// An error after `stop` was set is caused by the stop, not by the source.
 fn unless_stopped(stop: &AtomicBool, error: SourceError) -> SourceError {
-    match stop.load(Ordering::Relaxed) {
-        true => SourceError::Stopped,
-        false => error,
+    if stop.load(Ordering::Relaxed) {
+        SourceError::Stopped
+    } else {
+        error
     }
 }

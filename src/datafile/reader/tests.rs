@@ -18,8 +18,7 @@ use crate::redb::tree;
 use crate::rows::merge_sort;
 use crate::rows::order_hash::OrderHash;
 use crate::rows::read_error::Unsortable;
-use crate::sqlite::SCHEMA;
-use crate::sqlite::read;
+use crate::sqlite::{SCHEMA, read};
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
 /// hundred again.
@@ -102,10 +101,11 @@ proptest! {
     ) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state-machine.redb");
-        match legacy {
-            true => write_with!(redb2, &path, rows, removed),
-            false => write_with!(redb4, &path, rows, removed),
-        }
+        if legacy {
+write_with!(redb2, &path, rows, removed)
+} else {
+write_with!(redb4, &path, rows, removed)
+}
         let expected = by_redb::pairs(&path).unwrap();
         let source = sorted(&path).unwrap();
         prop_assert!(is_sorted(&source), "{:?}", source.sorting);

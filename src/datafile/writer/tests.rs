@@ -463,10 +463,11 @@ fn a_redb_copy_is_verified_with_its_idempotent_writes() {
         drop(database);
         for verified in copy.verify_redb() {
             let found = verified.unwrap_err();
-            let as_expected = match differs {
-                true => matches!(found, TargetError::Idempotency { .. }),
+            let as_expected = if differs {
+                matches!(found, TargetError::Idempotency { .. })
+            } else {
                 // What is remembered is right, and could not be found by its key.
-                false => matches!(found, TargetError::Corrupt { .. }),
+                matches!(found, TargetError::Corrupt { .. })
             };
             assert!(as_expected, "{found}");
         }

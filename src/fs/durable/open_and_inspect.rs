@@ -156,9 +156,10 @@ pub(crate) fn read_file_or_pipe(path: &Path, max_bytes: u64) -> io::Result<Vec<u
         return read(File::open(&path)?, max_bytes);
     }
     let entry = DirectoryEntry::of(&path)?;
-    match entry.metadata()?.file_type().is_fifo() {
-        true => read(open_pipe(&path)?, max_bytes),
-        false => read(entry.open_any(OFlag::O_RDONLY)?, max_bytes),
+    if entry.metadata()?.file_type().is_fifo() {
+        read(open_pipe(&path)?, max_bytes)
+    } else {
+        read(entry.open_any(OFlag::O_RDONLY)?, max_bytes)
     }
 }
 

@@ -12,8 +12,7 @@ use super::{
     FILE_MODE, Result, context, crash_point, create_dir, create_new, fsync, fsync_parent, is_dir,
     open_to_write, parent, remove, rename_over,
 };
-use crate::fs::directory_handle;
-use crate::fs::names;
+use crate::fs::{directory_handle, names};
 
 /// Mode of a directory of drop-ins, which `systemctl cat` reads for any user.
 const PUBLIC_DIR_MODE: u32 = 0o755;

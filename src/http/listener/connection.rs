@@ -221,13 +221,16 @@ fn respond(
     let admitted = guard.admit(&mut request).map(|check| owner_check = check);
     activity.lock().is_watch = has_no_body && request.uri().path() == watch::PATH;
     let routed = match admitted {
-        Ok(()) => Ok(router.call(request.map(|body| match has_no_body {
-            // An empty body needs no allocation, unlike a boxed one.
-            true => Body::empty(),
-            false => Body::new(RequestBody {
-                body,
-                activity: activity.clone(),
-            }),
+        Ok(()) => Ok(router.call(request.map(|body| {
+            if has_no_body {
+                // An empty body needs no allocation, unlike a boxed one.
+                Body::empty()
+            } else {
+                Body::new(RequestBody {
+                    body,
+                    activity: activity.clone(),
+                })
+            }
         }))),
         Err(refusal) if request.uri().path() == watch::PATH => Err(event_stream::refusal(
             request.uri(),

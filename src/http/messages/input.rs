@@ -49,12 +49,11 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let declared = declared.map(|value| value.as_bytes());
     let media_type = declared.and_then(|value| value.split(|byte| *byte == b';').next());
     let is_json = |value: &[u8]| value.trim_ascii().eq_ignore_ascii_case(b"application/json");
-    match media_type.is_some_and(is_json) {
-        true => Ok(()),
-        false => {
-            let message = "send the body as JSON, with Content-Type: application/json";
-            Err(ApiError::new(Code::NotJson, message))
-        }
+    if media_type.is_some_and(is_json) {
+        Ok(())
+    } else {
+        let message = "send the body as JSON, with Content-Type: application/json";
+        Err(ApiError::new(Code::NotJson, message))
     }
 }
 
@@ -63,12 +62,11 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 pub(crate) fn refuse_content_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     let is_identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
-    match encodings.all(is_identity) {
-        true => Ok(()),
-        false => {
-            let message = "the node accepts no Content-Encoding; send the body uncompressed";
-            Err(ApiError::new(Code::Compressed, message))
-        }
+    if encodings.all(is_identity) {
+        Ok(())
+    } else {
+        let message = "the node accepts no Content-Encoding; send the body uncompressed";
+        Err(ApiError::new(Code::Compressed, message))
     }
 }
 
@@ -165,16 +163,17 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
         delete.items,
         expect.items.into_iter(),
     );
-    let change = match is_plain {
-        true => Plain::Batch {
+    let change = if is_plain {
+        Plain::Batch {
             set: set.map(|Object(it)| (it.key, it.value)).collect(),
             delete,
-        },
-        false => Plain::Transaction(Transaction {
+        }
+    } else {
+        Plain::Transaction(Transaction {
             expect: expect.map(condition).collect::<Result<_, _>>()?,
             set: set.map(|Object(it)| (it.key, it.value, it.ttl)).collect(),
             delete,
-        }),
+        })
     };
     limits::check_plain(&change).map_err(to_error)?;
     Ok(change)

@@ -210,9 +210,10 @@ impl Limits {
             joined.extend_from_slice(&data);
         }
         joined.shrink_to_fit();
-        let bytes: Bytes = match joined.is_empty() {
-            true => first,
-            false => joined.into(),
+        let bytes: Bytes = if joined.is_empty() {
+            first
+        } else {
+            joined.into()
         };
         if let Some(share) = &mut share {
             // Release the permits that a body of undeclared length did not need.

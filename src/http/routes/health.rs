@@ -197,9 +197,10 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
     let (verbose, check_restart) = input::readyz_flags(uri.query())?;
     let (is_ready, checks) = match app.phase() {
         NodePhase::Serving(node) => {
-            let restart = match check_restart {
-                true => Some(restart_blocker(&node).await),
-                false => None,
+            let restart = if check_restart {
+                Some(restart_blocker(&node).await)
+            } else {
+                None
             };
             let restart_ok = restart.as_ref().is_none_or(|blocker| blocker.is_none());
             let restart = restart.map(restart_check);

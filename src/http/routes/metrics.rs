@@ -70,9 +70,10 @@ pub(crate) async fn metrics(
     let text = PROCESS.run(move || app.metrics().text(&app, status.as_ref()));
     let text = text.await.map_err(|_| ApiError::overloaded())?;
     let text = text.map_err(|_| ApiError::overloaded())?;
-    let (kind, text) = match wants_open_metrics {
-        true => (format::OPEN_METRICS, text),
-        false => (format::TEXT, format::to_text(&text)),
+    let (kind, text) = if wants_open_metrics {
+        (format::OPEN_METRICS, text)
+    } else {
+        (format::TEXT, format::to_text(&text))
     };
     Ok(build_response::with_type(
         StatusCode::OK,

@@ -133,12 +133,13 @@ fn convert_files(
     if !durable::is_dir(dir) {
         return Err(OfflineError::NoDirectory(dir.to_owned()).into());
     }
-    let (target_kind, files_to_retire) = match arguments.for_legacy {
-        true => (rollback_to_legacy::backend_of(target), Vec::new()),
-        false => (
+    let (target_kind, files_to_retire) = if arguments.for_legacy {
+        (rollback_to_legacy::backend_of(target), Vec::new())
+    } else {
+        (
             other_backend(identity.kind, source, target)?,
             retired_later(source, target),
-        ),
+        )
     };
     // Only the copy that this node will open gets the rest from the Raft log.
     if files_to_retire.is_empty() {
@@ -160,9 +161,10 @@ fn convert_files(
         files_to_retire: &files_to_retire,
         run_info: &run_info,
     };
-    let _locks = match arguments.dry_run {
-        true => Vec::new(),
-        false => lock_data_directories(source, target)?,
+    let _locks = if arguments.dry_run {
+        Vec::new()
+    } else {
+        lock_data_directories(source, target)?
     };
     let overrides = SourceOverrides::read(source);
     check_overrides(source, &overrides, !files_to_retire.is_empty(), output)?;

@@ -113,9 +113,10 @@ impl<'a> Output<'a> {
         let Some(error) = failure.filter(|it| it.kind() != std::io::ErrorKind::BrokenPipe) else {
             return Exit::Ok;
         };
-        let done = match self.arguments.dry_run {
-            true => "the dry run has found nothing in the way".to_owned(),
-            false => format!("the copy {} is complete", self.arguments.target.display()),
+        let done = if self.arguments.dry_run {
+            "the dry run has found nothing in the way".to_owned()
+        } else {
+            format!("the copy {} is complete", self.arguments.target.display())
         };
         let _ = writeln!(
             std::io::stderr(),

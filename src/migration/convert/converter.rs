@@ -30,9 +30,8 @@ use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::stream::ReadSummary;
 use crate::rows::write_error::TargetError;
-use crate::sqlite::build;
 use crate::sqlite::build::{Purpose, Unverified};
-use crate::sqlite::{self, Access, MAX_ROW_BYTES};
+use crate::sqlite::{self, Access, MAX_ROW_BYTES, build};
 
 /// A conversion whose source is open and locked, and has passed the preflight.
 pub(crate) struct Converter<'a> {

@@ -96,9 +96,10 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file.metadata().map_or(identity.length, |metadata| {
         backup::allocated_bytes(&metadata)
     });
-    let passes = match identity.has_trusted_allocator() {
-        true => 2,
-        false => 1,
+    let passes = if identity.has_trusted_allocator() {
+        2
+    } else {
+        1
     };
     on_disk * passes
 }

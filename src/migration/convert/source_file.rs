@@ -99,9 +99,10 @@ impl SourceFile {
 
     /// Fails if its path no longer names this file, or its content has changed.
     pub(crate) fn require_unchanged(&self) -> Result<(), MigrationError> {
-        match self.is_at_its_path()? {
-            true => self.check_content(),
-            false => Err(self.replaced()),
+        if self.is_at_its_path()? {
+            self.check_content()
+        } else {
+            Err(self.replaced())
         }
     }
 
@@ -110,9 +111,10 @@ impl SourceFile {
     /// when the file has lost its name. If this check itself fails, its error is returned. A stop
     /// request is always returned unchanged.
     pub(crate) fn explain(&self, error: MigrationError, will_be_retired: bool) -> MigrationError {
-        let checked = match will_be_retired {
-            true => self.require_unchanged(),
-            false => self.check_content(),
+        let checked = if will_be_retired {
+            self.require_unchanged()
+        } else {
+            self.check_content()
         };
         match checked {
             Err(cause) if !error.is_stop() => cause,

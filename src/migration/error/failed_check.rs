@@ -27,10 +27,11 @@ pub enum Problem {
         "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}. \
          To take writes, a node needs up to {} MiB more",
         dir.display(),
-        match by_quota {
-            true => "left of this user's quota; free some space, or raise the quota",
-            false => "free; free some space (df -h)",
-        },
+        if *by_quota {
+"left of this user's quota; free some space, or raise the quota"
+} else {
+"free; free some space (df -h)"
+},
         match backup {
             Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
             _ => "",

@@ -41,8 +41,9 @@ fn absorb_wal(database: &Path, control: &Control<'_>) -> Result<(), MigrationErr
     checkpoint.map_err(failed)?;
     connection.close().map_err(|(_, error)| failed(error))?;
     let [wal, ..] = names::sqlite_companions(database);
-    match durable::exists(&wal) {
-        true => Err(SourceError::InUse(database.to_owned()).into()),
-        false => Ok(()),
+    if durable::exists(&wal) {
+        Err(SourceError::InUse(database.to_owned()).into())
+    } else {
+        Ok(())
     }
 }

@@ -204,13 +204,14 @@ fn check_entry(
         return Err(RaftLogError::Gap { path, last, next }.into());
     }
     let entry = decode_entry(log, index, bytes)?;
-    match entry.encode().is_ok_and(|encoded| encoded == bytes) {
-        true => Ok(entry.log_id),
-        false => Err(RaftLogError::NonCanonical {
+    if entry.encode().is_ok_and(|encoded| encoded == bytes) {
+        Ok(entry.log_id)
+    } else {
+        Err(RaftLogError::NonCanonical {
             path: path(),
             index,
         }
-        .into()),
+        .into())
     }
 }
 

@@ -172,9 +172,10 @@ impl CheckedLog {
 
 /// The backend of the legacy release for which `target` is meant. Its name decides.
 pub(crate) fn backend_of(target: &Path) -> FileKind {
-    match target.ends_with(names::STATE_MACHINE_SQLITE) {
-        true => FileKind::Sqlite,
-        false => FileKind::Redb,
+    if target.ends_with(names::STATE_MACHINE_SQLITE) {
+        FileKind::Sqlite
+    } else {
+        FileKind::Redb
     }
 }
 

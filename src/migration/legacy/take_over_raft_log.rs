@@ -160,9 +160,10 @@ fn applied_bytes(keep: u64, state: &Metadata) -> u64 {
         .membership
         .iter()
         .any(|it| it.membership.nodes.len() == 1);
-    match is_alone && keep < u64::MAX {
-        true => keep.min(APPLIED_TAIL_BYTES),
-        false => keep,
+    if is_alone && keep < u64::MAX {
+        keep.min(APPLIED_TAIL_BYTES)
+    } else {
+        keep
     }
 }
 

@@ -215,9 +215,10 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for CappedList<T> {
             fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<CappedList<T>, A::Error> {
                 let mut capped = CappedList::default();
                 while let Some(item) = list.next_element()? {
-                    match capped.items.len() < MAX_BATCH_KEYS {
-                        true => capped.items.push(item),
-                        false => capped.excess += 1,
+                    if capped.items.len() < MAX_BATCH_KEYS {
+                        capped.items.push(item)
+                    } else {
+                        capped.excess += 1
                     }
                 }
                 Ok(capped)

@@ -116,7 +116,7 @@ impl Scrubber {
             };
             Throttle::new(PERCENT).during(|| self.machine.scrub(scrub))
         });
-        let check = || repair_source::check(&*self.machine, &self.log, &self.backups, stop);
+        let check = || repair_source::check(&self.machine, &self.log, &self.backups, stop);
         let finding = match &result {
             Ok(_) => Throttle::new(PERCENT).during(check),
             Err(_) => Ok(None),
@@ -146,9 +146,10 @@ impl Scrubber {
                 }
                 // Corruption that was found after the view was taken stays.
                 if known.is_some() {
-                    corruption.clear(match accept {
-                        true => "an operator has accepted its rows",
-                        false => "a scrub finds no corruption",
+                    corruption.clear(if accept {
+                        "an operator has accepted its rows"
+                    } else {
+                        "a scrub finds no corruption"
                     });
                 }
             }

@@ -72,9 +72,10 @@ pub(crate) fn count_start(log: &Log, process: Process) -> Result<(u64, Vec<u64>)
     let marks: Vec<_> = marks.take(MAX_MARKS).collect();
     let record = [&[starts], &marks[..]].concat();
     let record: Vec<_> = record.into_iter().flat_map(u64::to_le_bytes).collect();
-    match log.set_meta_if_space(STARTS, &record)? {
-        true => Ok((starts, marks)),
-        false => Err(StartError::Full(log.stalled().unwrap_or_default())),
+    if log.set_meta_if_space(STARTS, &record)? {
+        Ok((starts, marks))
+    } else {
+        Err(StartError::Full(log.stalled().unwrap_or_default()))
     }
 }
 

@@ -116,9 +116,12 @@ impl LocalNode {
         members: impl Iterator<Item = u64>,
     ) -> BTreeMap<u64, Option<u32>> {
         let identities = self.known.identities.read();
-        let levels = members.map(|id| match id == self.id {
-            true => (id, Some(self.process.feature_level)),
-            false => (id, identities.feature_level(id)),
+        let levels = members.map(|id| {
+            if id == self.id {
+                (id, Some(self.process.feature_level))
+            } else {
+                (id, identities.feature_level(id))
+            }
         });
         levels.collect()
     }

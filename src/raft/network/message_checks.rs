@@ -38,13 +38,14 @@ pub(crate) fn implausible(raft: &Raft, vote: &Vote, last: Option<LogId>) -> Opti
 /// leading in the earlier term. So the vote is changed to name node 0, which does not exist. That
 /// makes openraft step down.
 pub(crate) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
-    match answered.node_id == sent.node_id && answered.term > sent.term {
-        true => Vote {
+    if answered.node_id == sent.node_id && answered.term > sent.term {
+        Vote {
             node_id: 0,
             committed: false,
             ..answered
-        },
-        false => answered,
+        }
+    } else {
+        answered
     }
 }
 

@@ -8,8 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::config::values::Backend;
-use crate::config::values::BackupKind;
+use crate::config::values::{Backend, BackupKind};
 use crate::fs::names::DataDir;
 use crate::migration::convert::checks::{self, LiveDryRun, PlannedWrites};
 use crate::os::blocking_pool::OPERATORS;

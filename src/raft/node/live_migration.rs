@@ -23,9 +23,10 @@ impl Node {
     }
 
     pub(super) fn require_switched(&self) -> Result<(), RequestError> {
-        match self.is_migrating() {
-            true => Err(RequestError::Storage(StorageError::Migrating.into())),
-            false => Ok(()),
+        if self.is_migrating() {
+            Err(RequestError::Storage(StorageError::Migrating.into()))
+        } else {
+            Ok(())
         }
     }
 }

@@ -135,7 +135,7 @@ impl Node {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
-        let (shared, space) = watch_disk(dir, &*state_machine, &options).await?;
+        let (shared, space) = watch_disk(dir, &state_machine, &options).await?;
         let gate = WriteGate::new(options.id, &log, &state_machine, &shared, &space);
         let store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());

@@ -21,9 +21,10 @@ impl Node {
     ) -> Result<Members, CommandError> {
         for member in plan(&members, voters, self.0.options.id)? {
             let peer = self.peer_address(&member);
-            members = match member.voter {
-                true => self.remove_member(member.id).await?,
-                false => self.set_member(member.id, peer, true).await?,
+            members = if member.voter {
+                self.remove_member(member.id).await?
+            } else {
+                self.set_member(member.id, peer, true).await?
             };
         }
         if members.voters() != *voters {

@@ -226,10 +226,11 @@ impl Node {
             feature_level_waits_for: feature_level::waits_for(local, membership, level + 1),
             membership: own_membership,
             barred: local.cluster.fenced(),
-            role: match lost_majority {
+            role: if lost_majority {
                 // openraft still calls this node the leader, but it has no majority.
-                true => role(ServerState::Candidate),
-                false => role(metrics.state),
+                role(ServerState::Candidate)
+            } else {
+                role(metrics.state)
             },
             term: metrics.current_term,
             leader: leadership_transfer::known_leader(&metrics, local, election_timeout),

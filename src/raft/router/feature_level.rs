@@ -62,9 +62,10 @@ impl Router {
         let (peers, local) = (&self.context.peers, self.context.peers.local());
         let behind = || -> Result<_, CommandRefusal> {
             let stored = leader_metrics(&self.context.raft)?.membership_config;
-            Ok(match level > compatibility::feature_level() {
-                true => vec![local.id()],
-                false => waits_for(local, stored.membership(), level),
+            Ok(if level > compatibility::feature_level() {
+                vec![local.id()]
+            } else {
+                waits_for(local, stored.membership(), level)
             })
         };
         // A new leader may not have met every member yet.

@@ -128,9 +128,10 @@ where
             let in_use = responding.is_some_and(|responding| {
                 local.known.classify(from, responding, &[]) != ProcessClass::OtherData
             });
-            return Ok(Verdict::Barred(match in_use {
-                true => id_in_use_message(from),
-                false => other_data_message(from),
+            return Ok(Verdict::Barred(if in_use {
+                id_in_use_message(from)
+            } else {
+                other_data_message(from)
             }));
         }
         // A later process has replaced the connecting one, which still runs. So two processes run.
@@ -309,9 +310,10 @@ fn is_from_predecessor(hello: &Hello, local: &LocalNode) -> bool {
 fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
     // A process has the highest level that it reads; a hello and a node have the level in use.
     let (our_max, their_max) = (local.process().feature_level, hello.process.feature_level);
-    let (level_in_use, outdated_node, its_max) = match hello.feature_level > our_max {
-        true => (hello.feature_level, local.id(), our_max),
-        false => (local.cluster.feature_level(), hello.from, their_max),
+    let (level_in_use, outdated_node, its_max) = if hello.feature_level > our_max {
+        (hello.feature_level, local.id(), our_max)
+    } else {
+        (local.cluster.feature_level(), hello.from, their_max)
     };
     (level_in_use > its_max).then(|| {
         format!(

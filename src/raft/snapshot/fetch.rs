@@ -21,8 +21,7 @@ use crate::os::blocking_pool::blocking;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::snapshot::incoming::{internal_error, next_message};
-use crate::store::StateMachine;
-use crate::store::StorageError;
+use crate::store::{StateMachine, StorageError};
 use crate::telemetry::Chain;
 
 /// How long a member may take to make and check its copy. Pings detect one that is gone.
@@ -96,9 +95,12 @@ pub(crate) async fn respond(
     mut messages: Streaming<Bytes>,
 ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
     let at_least = number(&next_message(&mut messages).await?)?;
-    let refused = |error: StorageError| match corruption.note(&error) {
-        true => Status::data_loss("it is corrupt, too"),
-        false => internal_error(error),
+    let refused = |error: StorageError| {
+        if corruption.note(&error) {
+            Status::data_loss("it is corrupt, too")
+        } else {
+            internal_error(error)
+        }
     };
     corruption.ensure_intact().map_err(refused)?;
     if machine

@@ -332,9 +332,10 @@ impl Startup {
         let config = Arc::new(config(&options)?);
         let peers = self.network.peers.clone();
         let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
-        let formed = match is_new && !options.join && !options.waits_for_leader {
-            true => Some(form(&self.store, &options).await?),
-            false => None,
+        let formed = if is_new && !options.join && !options.waits_for_leader {
+            Some(form(&self.store, &options).await?)
+        } else {
+            None
         };
         let mut adapter = self.adapter;
         let bootstrapped = opened.recorded.as_ref().and_then(|it| it.since);

@@ -358,9 +358,10 @@ impl RaftStateMachine<Types> for RaftAdapter {
                 self.apply_batch(std::mem::take(&mut batch)).await?;
             }
         }
-        match batch.is_empty() {
-            true => Ok(()),
-            false => self.apply_batch(batch).await,
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            self.apply_batch(batch).await
         }
     }
 
@@ -416,9 +417,10 @@ impl RaftStateMachine<Types> for RaftAdapter {
         // the result. So these calls first make the applied entries durable. Later, openraft calls
         // this only to send a snapshot to a member. Those calls skip the sync: they run between two
         // batches of entries, so a slow sync would delay writes.
-        let meta = match self.shared.run.started.load(Ordering::Relaxed) {
-            false => self.get_snapshot_builder().await.persist().await?,
-            true => meta_if_applied(&self.state_machine.applied())?,
+        let meta = if self.shared.run.started.load(Ordering::Relaxed) {
+            meta_if_applied(&self.state_machine.applied())?
+        } else {
+            self.get_snapshot_builder().await.persist().await?
         };
         Ok(meta.map(|meta| live_snapshot(meta, &self.state_machine)))
     }

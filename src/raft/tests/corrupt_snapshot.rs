@@ -88,9 +88,10 @@ async fn assert_refused(at_sender: bool) {
         }
     };
     let message = crate::telemetry::Chain(&refused).to_string();
-    let reason = match at_sender {
-        true => format!("run `aspenctl scrub` on node {from}"),
-        false => "do not give its digest".to_owned(),
+    let reason = if at_sender {
+        format!("run `aspenctl scrub` on node {from}")
+    } else {
+        "do not give its digest".to_owned()
     };
     assert!(message.contains(&reason), "{message}");
     let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();

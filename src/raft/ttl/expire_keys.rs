@@ -80,9 +80,10 @@ async fn expire_all(leader: &Router) {
         let entries = due.chunks(entry_keys).map(|keys| expire(leader, keys));
         let has_failed = join_all(entries).await.contains(&false);
         // A nearly full disk has room only for small entries.
-        entry_keys = match has_failed {
-            true => entry_keys.min(due.len()).div_ceil(2),
-            false => MAX_KEYS.min(entry_keys + entry_keys.div_ceil(4)),
+        entry_keys = if has_failed {
+            entry_keys.min(due.len()).div_ceil(2)
+        } else {
+            MAX_KEYS.min(entry_keys + entry_keys.div_ceil(4))
         };
         if has_failed || due.len() < limit {
             sleep(INTERVAL).await;

@@ -119,9 +119,10 @@ impl Model {
         let range = self.end()..self.end() + count;
         let new: Vec<_> = range.map(|index| entry(self.term, index, size)).collect();
         self.entries.extend(new.clone());
-        match now {
-            true => wait(|done| log.append(new, done)),
-            false => log.append(new, ignore_result()),
+        if now {
+            wait(|done| log.append(new, done))
+        } else {
+            log.append(new, ignore_result())
         }
     }
 

@@ -178,10 +178,11 @@ macro_rules! functions {
                 }
                 Ok(digester.finish())
             })?;
-            match control.stopped() {
-                true => Err(TargetError::Stopped),
-                false => Ok(found),
-            }
+            if control.stopped() {
+Err(TargetError::Stopped)
+} else {
+Ok(found)
+}
         }
     };
 }

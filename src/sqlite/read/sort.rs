@@ -13,8 +13,7 @@ use crate::fs::durable;
 use crate::os::system_resources::memory;
 use crate::rows::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
 use crate::rows::order_hash::OrderHash;
-use crate::rows::read_error::LONGEST_LEAF_BYTES;
-use crate::rows::read_error::Unsortable;
+use crate::rows::read_error::{LONGEST_LEAF_BYTES, Unsortable};
 use crate::rows::sink::{RowSink, StopScan};
 use crate::sqlite::vfs::with_large_reads;
 
@@ -83,12 +82,13 @@ impl SqliteReader {
         require_room(dir, 2 * bytes + rows * ROW_OVERHEAD_BYTES)?;
         let (mut sorter, mut added) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
         let mut add_row = |row: i64, key: &str, value: &str| {
-            added = match (key.len() + value.len()) as u64 > LONGEST_LEAF_BYTES {
-                true => Err(Unsortable::LongRow),
-                false => sorter
+            added = if (key.len() + value.len()) as u64 > LONGEST_LEAF_BYTES {
+                Err(Unsortable::LongRow)
+            } else {
+                sorter
                     .row(key.as_bytes(), value.as_bytes())
                     .and_then(|()| sorter.end_group(row.cast_unsigned()))
-                    .map_err(Unsortable::from),
+                    .map_err(Unsortable::from)
             };
             StopScan::when(added.is_err() || stopped())
         };

@@ -133,9 +133,10 @@ impl Layers {
 
     /// Another attempt would otherwise migrate other data than is served.
     pub(in crate::store) fn require_own_source(&self) -> Result<(), StorageError> {
-        match self.source.is_overwritten() {
-            true => Err(StorageError::Overwritten(self.source.path.clone())),
-            false => Ok(()),
+        if self.source.is_overwritten() {
+            Err(StorageError::Overwritten(self.source.path.clone()))
+        } else {
+            Ok(())
         }
     }
 

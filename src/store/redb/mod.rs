@@ -30,7 +30,6 @@ use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 use self::replace::PageCount;
 use self::scan::metadata_records;
 use self::write::{apply_rows, correct_checksum, corrupt};
-use super::StateDigests;
 use super::apply::MetadataChange;
 use super::backend::FullScan;
 use super::compaction::ReadLog;
@@ -38,7 +37,8 @@ use super::disk_reserve::{self, PageGauge, Pages, SpaceRequest};
 use super::pagination::{self, Collector};
 use super::running_checksum::Correction;
 use super::{
-    Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, backend, snapshot_file,
+    Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError, backend,
+    snapshot_file,
 };
 use crate::config::values::Backend;
 use crate::fs::durable;

@@ -24,9 +24,10 @@ pub(super) fn metadata_records(
 /// refer to the same child page, and a scan could then be endless. Such a scan repeats keys, so
 /// this check ends it.
 fn require_order<K: Ord + Copy>(previous: Option<K>, key: K) -> Result<(), redb::Error> {
-    match previous.is_none_or(|previous| previous < key) {
-        true => Ok(()),
-        false => Err(redb::Error::Corrupted("its keys are out of order".into())),
+    if previous.is_none_or(|previous| previous < key) {
+        Ok(())
+    } else {
+        Err(redb::Error::Corrupted("its keys are out of order".into()))
     }
 }
 

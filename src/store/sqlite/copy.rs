@@ -20,10 +20,9 @@ use crate::fs::durable::{self, WriteBehind};
 use crate::model::raft_metadata::LogId;
 use crate::os::system_resources::memory;
 use crate::rows::read_error::SourceError;
-use crate::sqlite::build;
 use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
 use crate::sqlite::vfs::{with_large_reads, with_large_writes};
-use crate::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, expiry, schema};
+use crate::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, build, expiry, schema};
 use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
 

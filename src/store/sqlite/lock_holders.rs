@@ -109,12 +109,13 @@ fn other_holders(path: &Path, is_wanted: impl Fn(u64, u64) -> bool) -> String {
 
 fn describe(path: &Path, processes: BTreeSet<u32>) -> String {
     let named: Vec<_> = processes.into_iter().map(describe_process).collect();
-    match named.is_empty() {
-        true => format!(
+    if named.is_empty() {
+        format!(
             "another process (fuser -v {} names it)",
             shell_quote::path(path)
-        ),
-        false => named.join(" and "),
+        )
+    } else {
+        named.join(" and ")
     }
 }
 

@@ -47,15 +47,14 @@ use self::failed_pages::RowCheck;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::{SqliteWriter, Statements, apply_rows};
-use super::StateDigests;
 use super::apply::MetadataChange;
 use super::backend::FullScan;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::running_checksum::Correction;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError, backend,
-    running_checksum,
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError,
+    backend, running_checksum,
 };
 use crate::config::values::Backend;
 use crate::fs::{durable, names};

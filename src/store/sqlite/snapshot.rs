@@ -111,9 +111,10 @@ impl SharedDatabase {
             *self.applied.write() = applied;
             Ok(durable::fsync_parent(&self.path)?)
         });
-        let mut reopened = match writer.is_some() {
-            true => Ok(()),
-            false => self.reopen(&mut checkpointer, &mut writer),
+        let mut reopened = if writer.is_some() {
+            Ok(())
+        } else {
+            self.reopen(&mut checkpointer, &mut writer)
         };
         // No caller could repeat this step, so it waits for space here.
         while reopened.as_ref().is_err_and(StorageError::is_full)

@@ -11,8 +11,7 @@ use super::*;
 use crate::model::entry::{Idempotent, Outcome, Payload, Plain, Request};
 use crate::sqlite::build::create_empty;
 use crate::store::Range;
-use crate::store::tests::Served;
-use crate::store::tests::scrub;
+use crate::store::tests::{Served, scrub};
 
 mod crashes;
 

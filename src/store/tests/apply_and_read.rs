@@ -69,7 +69,7 @@ fn a_batch_counts_the_keys_that_were_there_to_remove_and_the_last_value_counts()
         assert_eq!(fixture.get("a").as_deref(), Some("3"));
         let outcomes = fixture.store.apply(&[entry(2, batch), entry(3, gone)]);
         assert_eq!(outcomes.unwrap(), [Outcome::Done { deleted: 2 }, DONE]);
-        assert_eq!(contents(&*fixture.store), BTreeMap::from([pair("c", "4")]));
+        assert_eq!(contents(&fixture.store), BTreeMap::from([pair("c", "4")]));
     }
 }
 
@@ -267,7 +267,7 @@ fn persisted_entries_are_in_the_files_and_the_memory_backend_reports_none() {
         }
         let copy = super::open(fixture.backend, copy.path());
         assert_eq!(copy.applied().last_applied, Some(at(1)));
-        assert_eq!(contents(&*copy), BTreeMap::from([pair("a", "1")]));
+        assert_eq!(contents(&copy), BTreeMap::from([pair("a", "1")]));
     }
 }
 

@@ -49,7 +49,7 @@ fn a_digest_computed_while_entries_are_applied_is_of_one_moment() {
                 }
             });
             for _ in 0..10 {
-                let found = digest(&*fixture.store);
+                let found = digest(&fixture.store);
                 let index = found.last_applied.unwrap().index;
                 // The entry before it, but for the first.
                 let value = format!("{:0500}", (index - 1).max(1));
@@ -79,7 +79,7 @@ fn backends_with_the_same_entries_have_the_same_digest_and_only_they() {
         once(3, "k", put("c", "3")),
         set(4, "a", ""),
     ];
-    let of = |fixture: &Fixture| digest(&*fixture.store);
+    let of = |fixture: &Fixture| digest(&fixture.store);
     for fixture in &fixtures {
         assert_eq!(of(fixture).pairs.rows, 0);
         assert_eq!(of(fixture), of(&fixtures[0]));
@@ -108,7 +108,7 @@ fn the_digest_is_the_migrations() {
         let entries = [set(1, "b", &big), set(2, "a", "1"), set(3, "\u{e9}", "")];
         fixture.store.apply(&entries).unwrap();
         let wanted = digest_of([("a", "1"), ("b", &*big), ("\u{e9}", "")]);
-        assert_eq!(digest(&*fixture.store).pairs, wanted);
+        assert_eq!(digest(&fixture.store).pairs, wanted);
     }
 }
 

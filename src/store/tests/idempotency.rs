@@ -120,13 +120,13 @@ fn the_oldest_are_forgotten_when_there_are_too_many() {
         let request = |n: u64| once(n, &format!("k{n}"), put("a", "1"));
         let entries: Vec<_> = (1..=MAX_RECORDS).map(request).collect();
         fixture.store.apply(&entries).unwrap();
-        assert_eq!(digest(&*fixture.store).idempotency.rows, MAX_RECORDS);
+        assert_eq!(digest(&fixture.store).idempotency.rows, MAX_RECORDS);
         let next = MAX_RECORDS + 1;
         // A repetition is nothing new to remember: all are still there.
         let again = fixture.store.apply(&[once(next, "k1", put("a", "1"))]);
         assert_eq!(again.unwrap(), [replayed(1, 0)]);
         fixture.store.apply(&[request(next + 1)]).unwrap();
-        assert_eq!(digest(&*fixture.store).idempotency.rows, MAX_RECORDS);
+        assert_eq!(digest(&fixture.store).idempotency.rows, MAX_RECORDS);
         let outcomes = fixture.store.apply(&[
             once(next + 2, "k2", put("a", "1")),
             once(next + 3, "k1", put("a", "1")),
@@ -151,7 +151,7 @@ fn the_oldest_are_forgotten_when_they_take_too_much() {
             .map(|n| once(n, &format!("k{n}"), swap("a", None, "1")))
             .collect();
         fixture.store.apply(&entries).unwrap();
-        let left = digest(&*fixture.store).idempotency.rows;
+        let left = digest(&fixture.store).idempotency.rows;
         assert!(left < conflicts && left > conflicts / 2, "{left}");
         let last = 2 + conflicts;
         let outcomes = fixture.store.apply(&[once(last, "k2", put("a", "1"))]);

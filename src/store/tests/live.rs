@@ -59,7 +59,7 @@ fn a_copy_that_skips_repeats_or_misjudges_an_entry_is_not_used() {
         let switched = switch(&Vec::from_iter(log.into_iter().cloned()));
         assert!(matches!(switched, Err(StorageError::Diverged)));
         assert_eq!(backend.persist().unwrap(), None);
-        assert!(contents(&*backend).into_keys().eq(["a", "c"]));
+        assert!(contents(&backend).into_keys().eq(["a", "c"]));
     }
 }
 

@@ -103,9 +103,10 @@ impl Model {
             return self.change(index, request);
         };
         if let Some(first) = self.once.iter().find(|first| first.request.key == once.key) {
-            return match first.request.change == once.change {
-                true => replay(first),
-                false => Outcome::KeyReused,
+            return if first.request.change == once.change {
+                replay(first)
+            } else {
+                Outcome::KeyReused
             };
         }
         let outcome = self.change(index, &once.change.clone().into());
@@ -257,28 +258,28 @@ proptest! {
         let (fixture, mut model) = (Fixture::new(Backend::Redb), Model::default());
         let (old, new) = batches.split_at(batches.len() / 3);
         let (during, afterwards) = new.split_at(new.len() - new.len() / 4);
-        run(&mut model, &*fixture.store, old);
+        run(&mut model, &fixture.store, old);
         let (live, switch) = serve_live(&fixture);
-        run(&mut model, &*live, during);
+        run(&mut model, &live, during);
         switch(&model.log).unwrap();
-        run(&mut model, &*live, afterwards);
-        let wanted = digest(&*live);
+        run(&mut model, &live, afterwards);
+        let wanted = digest(&live);
         prop_assert_eq!(wanted.idempotency.rows, model.once.len() as u64);
         prop_assert_eq!(wanted.expiry.unwrap_or_default().rows, model.expiries.len() as u64);
 
         for mut fixture in Fixture::all() {
-            run(&mut Model::default(), &*fixture.store, &batches);
+            run(&mut Model::default(), &fixture.store, &batches);
             if fixture.backend != Backend::Memory {
                 fixture.reopen();
             }
-            model.assert_held_by(&*fixture.store, &range);
-            prop_assert_eq!(digest(&*fixture.store), wanted);
+            model.assert_held_by(&fixture.store, &range);
+            prop_assert_eq!(digest(&fixture.store), wanted);
             // Each backend writes one snapshot, and installs one.
             let next = Fixture::new(super::BACKENDS[(fixture.backend as usize + 1) % 3]);
             let snapshot = next.empty_file("snapshot");
             fixture.store.write_snapshot(&snapshot).unwrap();
             next.store.install_snapshot(&snapshot).unwrap();
-            prop_assert_eq!(digest(&*next.store), wanted);
+            prop_assert_eq!(digest(&next.store), wanted);
         }
     }
 }

@@ -38,10 +38,10 @@ fn journal_of_another(like: &Path) -> Vec<u8> {
 #[test]
 fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
     let other = filled();
-    let sent = contents(&*other.store);
+    let sent = contents(&other.store);
     for fixture in Fixture::all() {
         fixture.store.apply(&[set(1, "old", "value")]).unwrap();
-        let before = contents(&*fixture.store);
+        let before = contents(&fixture.store);
         let arrive = || {
             let snapshot = fixture.empty_file("snapshot");
             other.store.write_snapshot(&snapshot).unwrap();
@@ -55,14 +55,10 @@ fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
         let installed = inspected.and_then(|_| fixture.store.install_snapshot(&snapshot));
         discard_snapshot(&snapshot).unwrap();
         let wanted = if installed.is_ok() { &sent } else { &before };
-        assert!(
-            contents(&*fixture.store) == *wanted,
-            "{:?}",
-            fixture.backend
-        );
+        assert!(contents(&fixture.store) == *wanted, "{:?}", fixture.backend);
         // Where it was refused, it is sent again.
         fixture.store.install_snapshot(&arrive()).unwrap();
-        assert!(contents(&*fixture.store) == sent, "{:?}", fixture.backend);
+        assert!(contents(&fixture.store) == sent, "{:?}", fixture.backend);
     }
 }
 
@@ -76,6 +72,6 @@ fn a_rollback_journal_beside_the_database_does_not_get_into_the_snapshot_that_re
     std::fs::write(&journal, journal_of_another(&snapshot)).unwrap();
     fixture.store.install_snapshot(&snapshot).unwrap();
     fixture.reopen();
-    assert!(contents(&*fixture.store) == contents(&*other.store));
+    assert!(contents(&fixture.store) == contents(&other.store));
     assert!(!journal.exists());
 }

@@ -47,7 +47,7 @@ fn a_snapshot_of_any_backend_installs_into_any_backend() {
         for to in BACKENDS {
             let (old, mut new) = (Fixture::new(from), Fixture::new(to));
             old.store.apply(&[membership(0)]).unwrap();
-            fill(&*old.store, 1, 700);
+            fill(&old.store, 1, 700);
             old.store
                 .apply(&[remembered(701, "first"), remembered(702, "second")])
                 .unwrap();
@@ -63,18 +63,18 @@ fn a_snapshot_of_any_backend_installs_into_any_backend() {
             let installed = new.store.install_snapshot(&snapshot).unwrap();
             assert_eq!(installed, covered, "{from:?} to {to:?}");
             assert!(!snapshot.exists());
-            let wanted = contents(&*old.store);
+            let wanted = contents(&old.store);
             assert_eq!(wanted.len(), 502);
-            assert_eq!(contents(&*new.store), wanted, "{from:?} to {to:?}");
+            assert_eq!(contents(&new.store), wanted, "{from:?} to {to:?}");
             assert_eq!(new.store.applied(), covered);
-            let digests = (digest(&*old.store), digest(&*new.store));
+            let digests = (digest(&old.store), digest(&new.store));
             assert_eq!(digests.0, digests.1, "{from:?} to {to:?}");
             assert_eq!(digests.0.idempotency.rows, 2);
             new.store.apply(&[set(703, "after", "y")]).unwrap();
             assert_eq!(new.get("after").as_deref(), Some("y"));
             if to != Backend::Memory {
                 new.reopen();
-                assert_eq!(contents(&*new.store).len(), 503);
+                assert_eq!(contents(&new.store).len(), 503);
                 assert_eq!(new.store.applied().last_applied, Some(at(703)));
                 assert_eq!(new.store.applied().membership, covered.membership);
             }
@@ -110,7 +110,7 @@ fn a_snapshot_of_release_0_1_0_installs_into_any_backend() {
         let snapshot = earlier_snapshot(fixture.dir.path());
         let applied = fixture.store.install_snapshot(&snapshot).unwrap();
         assert_eq!(applied.last_applied.map(|last| last.index), Some(79));
-        let pairs = digest(&*fixture.store).pairs;
+        let pairs = digest(&fixture.store).pairs;
         let checksum = "578838b0c7e6b88b9253f9557882b37d";
         assert_eq!((pairs.rows, &*pairs.to_string()), (196, checksum));
     }
@@ -140,14 +140,14 @@ fn at_feature_level_0_a_snapshot_has_the_tables_of_release_0_1_0_and_no_other() 
 fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
     let (old, mut new) = (Fixture::new(Backend::Sqlite), Fixture::new(Backend::Memory));
     for round in 0..2 {
-        fill(&*old.store, 1 + 100 * round, 100);
+        fill(&old.store, 1 + 100 * round, 100);
         let snapshot = new.empty_file("snapshot");
         let covered = old.store.write_snapshot(&snapshot).unwrap();
         new.store.install_snapshot(&snapshot).unwrap();
         new.store.apply(&[set(900, "late", "x")]).unwrap();
         new.reopen();
         assert_eq!(new.store.applied(), covered);
-        assert_eq!(contents(&*new.store), contents(&*old.store));
+        assert_eq!(contents(&new.store), contents(&old.store));
     }
     // A corrupt one is an error, and never an empty state machine.
     let kept = super::file(Backend::Memory, new.dir.path());
@@ -162,7 +162,7 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
 fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
     for fixture in Fixture::all() {
         let other = Fixture::new(Backend::Memory);
-        fill(&*other.store, 1, 10);
+        fill(&other.store, 1, 10);
         let snapshots = ["first", "second"].map(|name| fixture.empty_file(name));
         for snapshot in &snapshots {
             other.store.write_snapshot(snapshot).unwrap();
@@ -187,7 +187,7 @@ fn an_empty_state_machine_has_a_snapshot_too() {
         let covered = fixture.store.write_snapshot(&snapshot).unwrap();
         fixture.store.apply(&[set(1, "a", "1")]).unwrap();
         assert_eq!(fixture.store.install_snapshot(&snapshot).unwrap(), covered);
-        assert_eq!(contents(&*fixture.store).len(), 0);
+        assert_eq!(contents(&fixture.store).len(), 0);
         assert_eq!(fixture.store.applied(), covered);
     }
 }
@@ -195,7 +195,7 @@ fn an_empty_state_machine_has_a_snapshot_too() {
 #[test]
 fn a_snapshot_can_be_read_where_nothing_may_be_written() {
     for fixture in Fixture::all() {
-        fill(&*fixture.store, 1, 100);
+        fill(&fixture.store, 1, 100);
         let snapshot = fixture.empty_file("snapshot");
         fixture.store.write_snapshot(&snapshot).unwrap();
         let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
@@ -238,7 +238,7 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
                 let covered = fixture.store.write_snapshot(&snapshot).unwrap();
                 assert_eq!(other.store.install_snapshot(&snapshot).unwrap(), covered);
                 let index = covered.last_applied.unwrap().index;
-                let found = contents(&*other.store);
+                let found = contents(&other.store);
                 assert_eq!(found.len(), KEYS);
                 let wanted = format!("{index:0500}");
                 assert!(
@@ -256,8 +256,8 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
 #[test]
 fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
     for fixture in Fixture::all() {
-        fill(&*fixture.store, 1, 300);
-        let (wanted, applied) = (contents(&*fixture.store), fixture.store.applied());
+        fill(&fixture.store, 1, 300);
+        let (wanted, applied) = (contents(&fixture.store), fixture.store.applied());
         let intact = fixture.empty_file("intact");
         fixture.store.write_snapshot(&intact).unwrap();
         let bytes = std::fs::read(&intact).unwrap();
@@ -280,7 +280,7 @@ fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
         }
         let missing = fixture.dir.path().join("missing");
         assert!(fixture.store.install_snapshot(&missing).is_err());
-        assert_eq!(contents(&*fixture.store), wanted);
+        assert_eq!(contents(&fixture.store), wanted);
         assert_eq!(fixture.store.applied(), applied);
         fixture.store.apply(&[set(301, "after", "y")]).unwrap();
         assert_eq!(fixture.get("after").as_deref(), Some("y"));
@@ -299,8 +299,8 @@ fn a_snapshot_with_extra_schema_objects_or_invalid_text_is_refused() {
         "UPDATE state_machine_kv SET value = x'00'",
     ];
     for fixture in Fixture::all() {
-        fill(&*fixture.store, 1, 10);
-        let wanted = contents(&*fixture.store);
+        fill(&fixture.store, 1, 10);
+        let wanted = contents(&fixture.store);
         for (n, change) in changes.iter().enumerate() {
             let snapshot = fixture.empty_file(&format!("snapshot-{n}"));
             fixture.store.write_snapshot(&snapshot).unwrap();
@@ -310,7 +310,7 @@ fn a_snapshot_with_extra_schema_objects_or_invalid_text_is_refused() {
             let refused = fixture.store.install_snapshot(&snapshot);
             assert!(refused.is_err(), "{:?}: {change}", fixture.backend);
         }
-        assert_eq!(contents(&*fixture.store), wanted);
+        assert_eq!(contents(&fixture.store), wanted);
     }
 }
 
@@ -409,7 +409,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
                 .unwrap();
             fixture.store.close().unwrap();
             let other = Fixture::new(Backend::Memory);
-            fill(&*other.store, 1, 50);
+            fill(&other.store, 1, 50);
             other
                 .store
                 .apply(&[set(51, "a", "new"), set(52, "b", "new")])
@@ -434,7 +434,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
                 Some("old") => assert!(index == 2 && !new_state, "{backend:?} at {crash_at}"),
                 _ => {
                     assert_eq!((found[0].as_deref(), index), (Some("new"), 52));
-                    assert_eq!(contents(&*store).len(), 52);
+                    assert_eq!(contents(&store).len(), 52);
                     new_state = true;
                 }
             }

@@ -1,11 +1,9 @@
 //! Crafted files with valid checksums and invalid pages. Without Aspen's checks, redb 2.6.4
 //! overflows its stack on some of them and loops forever on others.
 
-use aspen::MigrationOptions;
 use aspen::internal::live;
 use aspen::internal::store::{Range, StateMachine};
-use aspen::{Control, NoObserver};
-use aspen::{DataDir, LockedDir};
+use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver};
 
 use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};

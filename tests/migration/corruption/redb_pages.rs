@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use aspen::internal::migration::RunInfo;
-use aspen::internal::migration::{Conversion, convert};
+use aspen::internal::migration::{Conversion, RunInfo, convert};
 use aspen::internal::rows::FileKind;
 use aspen::{Control, NoObserver};
 use xxhash_rust::xxh3::xxh3_128;

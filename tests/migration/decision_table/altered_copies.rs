@@ -4,8 +4,7 @@
 
 use std::path::Path;
 
-use aspen::{Backend, BackupKind};
-use aspen::{MigrationEvent, Phase};
+use aspen::{Backend, BackupKind, MigrationEvent, Phase};
 
 use super::concurrent_changes::start_while;
 use common::{contents, fixture, read};

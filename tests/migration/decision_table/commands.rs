@@ -4,11 +4,10 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use aspen::{Backend, BackupKind};
+use aspen::{Backend, BackupKind, NoObserver};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use aspen::NoObserver;
 use common::fixture::{self, Scratch, scratch};
 use common::paths::migrate_program;
 use common::{finished, listing, read};

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use aspen::Exit;
-use aspen::{Backend, BackupKind};
-use aspen::{MigrationError, Prepared};
-use aspen::{MigrationEvent, Observer, Phase};
+use aspen::{
+    Backend, BackupKind, Exit, MigrationError, MigrationEvent, NoObserver, Observer, Phase,
+    Prepared,
+};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use aspen::NoObserver;
 use common::disk::{Disk, is_root};
 use common::fixture::{self, Scratch, scratch};
 use common::killed::killed_in_transaction;

@@ -8,12 +8,10 @@ mod on_disk;
 
 use std::path::PathBuf;
 
-use aspen::Backend;
-use aspen::Record;
 use aspen::internal::datafile::Identity;
-use aspen::internal::migration::{Decision, StartRefusal, decide};
-use aspen::internal::migration::{Inventory, RedbFile, SqliteFile};
+use aspen::internal::migration::{Decision, Inventory, RedbFile, SqliteFile, StartRefusal, decide};
 use aspen::internal::rows::FileKind;
+use aspen::{Backend, Record};
 use proptest::prelude::*;
 
 const R: &str = "state-machine.redb";

@@ -4,15 +4,12 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::DataDir;
-use aspen::Exit;
-use aspen::{Backend, BackupKind, Verify};
-use aspen::{Control, Observer};
-use aspen::{LockError, LockedDir};
-use aspen::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare};
+use aspen::{
+    Backend, BackupKind, Control, DataDir, Exit, LockError, LockedDir, MigrationError,
+    MigrationOptions, NoObserver, Observer, Prepared, StorageLocation, Verify, prepare,
+};
 
 use super::{R, S};
-use aspen::NoObserver;
 use common::fixture::{self, Fixture, Scratch, scratch};
 use common::paths::migrate_program;
 use common::{contents, convert, listing, read};

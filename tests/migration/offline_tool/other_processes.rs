@@ -13,8 +13,9 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE};
-use super::{legacy_node, plain_rows, rows_of, run, tool};
+use super::{
+    CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE, legacy_node, plain_rows, rows_of, run, tool,
+};
 use common::{contents, convert, finished, fixture::scratch, listing};
 
 /// Another process that has `path` locked as a whole, until dropped.

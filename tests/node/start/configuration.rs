@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use aspen::Backend;
-use aspen::internal::config::KEYS;
-use aspen::internal::config::{LoadedConfig, Overrides, load};
-use aspen::internal::config::{Migrated, RewriteOutcome, record_migration};
+use aspen::internal::config::{
+    KEYS, LoadedConfig, Migrated, Overrides, RewriteOutcome, load, record_migration,
+};
 
 const TEMPLATE: &str = include_str!("../../../packaging/config.toml");
 

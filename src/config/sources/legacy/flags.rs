@@ -35,9 +35,10 @@ impl clap::Args for LegacyFlags {
                 Mapping::Discovery => ArgAction::Append,
                 _ => ArgAction::Set,
             });
-            match key.is_switch {
-                true => arg.num_args(0).default_missing_value(""),
-                false => arg.value_name("VALUE"),
+            if key.is_switch {
+                arg.num_args(0).default_missing_value("")
+            } else {
+                arg.value_name("VALUE")
             }
         }))
     }

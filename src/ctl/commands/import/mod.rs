@@ -61,12 +61,13 @@ pub(crate) fn import(
     json: bool,
 ) -> Result<bool, CtlError> {
     let path = options.file.as_path();
-    let (file, name) = match standard_stream::is_input(path) {
-        true => (
+    let (file, name) = if standard_stream::is_input(path) {
+        (
             io::stdin().as_fd().try_clone_to_owned().map(File::from),
             Path::new("standard input"),
-        ),
-        false => (File::open(path), path),
+        )
+    } else {
+        (File::open(path), path)
     };
     let file = file.map_err(CtlError::file("read", name))?;
     let length = file

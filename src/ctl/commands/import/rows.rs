@@ -152,9 +152,10 @@ impl<R: BufRead> LineCounter<'_, R> {
     fn skip_exactly(&mut self, text: &str) -> io::Result<()> {
         let mut found = Vec::new();
         self.take(text.len() as u64).read_to_end(&mut found)?;
-        match found == text.as_bytes() {
-            true => Ok(()),
-            false => Err(io::Error::new(io::ErrorKind::InvalidData, "expected value")),
+        if found == text.as_bytes() {
+            Ok(())
+        } else {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "expected value"))
         }
     }
 

@@ -7,10 +7,9 @@ use super::to_sqlite;
 use crate::config::values::Backend;
 use crate::config::{rewrite, translate};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
+use crate::ctl::host::{read_text, service};
 use crate::fs::durable;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,10 +24,11 @@ macro_rules! rows {
     ($path:expr, $table:expr, $key:ty, $value:ty, $own:expr) => {{
         let (file, identity) = identify($path).ok()?;
         let overlay = ReadOnlyOverlay::new(file, Arc::default()).unwrap();
-        let rows = panics::contained(|| match identity.is_legacy() {
-            true => rows!(@redb2, overlay, $table, $key, $value, $own),
-            false => rows!(@redb, overlay, $table, $key, $value, $own),
-        });
+        let rows = panics::contained(|| if identity.is_legacy() {
+rows!(@redb2, overlay, $table, $key, $value, $own)
+} else {
+rows!(@redb, overlay, $table, $key, $value, $own)
+});
         rows.ok()?
     }};
 }

@@ -125,9 +125,10 @@ macro_rules! after_each_commit {
             let mut pairs = table(tables::KV).unwrap();
             pairs.insert("round", &*round.to_string()).unwrap();
             for key in (first..first + count).map(|n: u32| format!("{n:0300}")) {
-                match sets {
-                    true => drop(pairs.insert(&*key, &*format!("{round:500}")).unwrap()),
-                    false => drop(pairs.remove(&*key).unwrap()),
+                if sets {
+                    drop(pairs.insert(&*key, &*format!("{round:500}")).unwrap())
+                } else {
+                    drop(pairs.remove(&*key).unwrap())
                 }
             }
             drop(pairs);
@@ -156,10 +157,11 @@ proptest::proptest! {
     ) {
         let dir = common::fixture::quick_scratch();
         let path = dir.join("source");
-        let mut files = match is_legacy {
-            true => after_each_commit!(redb2, &path, commits),
-            false => after_each_commit!(redb4, &path, commits),
-        };
+        let mut files = if is_legacy {
+after_each_commit!(redb2, &path, commits)
+} else {
+after_each_commit!(redb4, &path, commits)
+};
         let (mut after, mut before) = (files.pop().unwrap(), files.pop().unwrap());
         std::fs::write(&path, &after).unwrap();
         let newest = by_redb::pairs(&path).unwrap();

@@ -23,9 +23,10 @@ pub(super) async fn receive<T: DeserializeOwned + Send + 'static>(
     let parsed = offload(bytes.len(), move || Ok(requests::read::<T>(&bytes))).await?;
     let body = parsed.map_err(|error| {
         let message = format!("the body is not understood: {error}");
-        match error.is_data() {
-            true => LegacyError::unprocessable(message),
-            false => ApiError::bad_request(message).into(),
+        if error.is_data() {
+            LegacyError::unprocessable(message)
+        } else {
+            ApiError::bad_request(message).into()
         }
     })?;
     Ok((body, share))

@@ -80,9 +80,10 @@ impl IntoResponse for LegacyError {
 
 /// The response to a request that reaches no route, in the form that clients of `path` expect.
 pub(crate) fn refusal_for(path: &str, error: ApiError) -> Response {
-    match paths::is_legacy(path) {
-        true => LegacyError::from(error).into_response(),
-        false => error.into_response(),
+    if paths::is_legacy(path) {
+        LegacyError::from(error).into_response()
+    } else {
+        error.into_response()
     }
 }
 

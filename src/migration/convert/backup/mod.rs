@@ -292,9 +292,10 @@ fn copy_or_link(
         throttle::rest();
         done += bytes;
         control.observer.work(Phase::Backup, done, total);
-        match stopped() {
-            true => Err(io::ErrorKind::Interrupted.into()),
-            false => Ok(()),
+        if stopped() {
+            Err(io::ErrorKind::Interrupted.into())
+        } else {
+            Ok(())
         }
     })
     .and_then(|_| durable::fsync(&target, &temporary))

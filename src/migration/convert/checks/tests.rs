@@ -234,10 +234,11 @@ proptest! {
         let [path, target] = ["source.redb", "copy"].map(|name| dir.path().join(name));
         let count = ((2 << 20) / (key + value)).min(3_000);
         let rows = (0..count).map(|n| (format!("{n:0key$}"), "v".repeat(value)));
-        match is_legacy {
-            true => write_source!(redb2, &path, rows),
-            false => write_source!(redb, &path, rows),
-        }
+        if is_legacy {
+write_source!(redb2, &path, rows)
+} else {
+write_source!(redb, &path, rows)
+}
         let source = Source::open(&path, Arc::default()).unwrap();
         let snapshot = crate::datafile::writer::for_legacy::snapshot_length(&source).unwrap();
         let extra_bytes = if for_legacy { 4 * snapshot } else { 0 };

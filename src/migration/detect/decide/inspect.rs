@@ -173,12 +173,13 @@ fn inspect_data_files(
             return Ok(inventory);
         }
         // Companion files beside a backup do not belong to it, and must not be read with it.
-        let record = match backup {
-            true => None,
-            false => match newest_record(&places.sqlite, backend) {
+        let record = if backup {
+            None
+        } else {
+            match newest_record(&places.sqlite, backend) {
                 Err(_) if ignore_errors => None,
                 result => result?,
-            },
+            }
         };
         inventory.sqlite = Some(SqliteFile { record, backup });
     } else {

@@ -5,8 +5,7 @@
 
 use std::path::Path;
 
-use super::commands::drop_commit_command;
-use super::commands::{restore_in, set_files_aside, set_node_aside};
+use super::commands::{drop_commit_command, restore_in, set_files_aside, set_node_aside};
 use super::{between_clusters, restored};
 use crate::datafile::reader::{Source, legacy_node_ids};
 use crate::fs::names::{self, DataDir};

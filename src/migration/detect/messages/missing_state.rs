@@ -380,9 +380,10 @@ pub(super) fn put_back(file: &StateFile, dir: &DataDir) -> String {
     pairs.retain(|(from, to)| from != to && durable::exists(from));
     pairs.dedup_by(|a, b| a.1 == b.1);
     pairs.push((file.path.clone(), state));
-    let program = match durable::parent(&file.path) == dir.path() {
-        true => COPY,
-        false => "mv -T",
+    let program = if durable::parent(&file.path) == dir.path() {
+        COPY
+    } else {
+        "mv -T"
     };
     let commands = pairs.iter().map(|(from, to)| {
         format!(
