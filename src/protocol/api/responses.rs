@@ -190,7 +190,7 @@ pub(crate) struct Status {
     #[schema(required)]
     pub(crate) quorum_age_ms: Option<u64>,
     pub(crate) storage: Storage,
-    /// Null if the disk has space for writes; else a message with the reason.
+    /// Null if the disk has space for writes, and for a snapshot that the node needs; else a message with the reason.
     #[schema(required)]
     pub(crate) disk_full: Option<String>,
     /// Null if no other process has locked the database; else a message that names the process

@@ -263,7 +263,7 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
         }
     }
     let full = ConstGauge::new(u64::from(status.full.is_some()));
-    let help = "Whether writes are refused because the disk is full";
+    let help = "Whether writes or a snapshot are refused because the disk is full";
     aspen.register("disk_full", help, full);
     let locked = ConstGauge::new(u64::from(status.locked.is_some()));
     let help = "Whether a lock of another process keeps entries from being applied";
