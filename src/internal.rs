@@ -46,7 +46,6 @@ pub mod http {
     pub use crate::http::watch_event;
 }
 
-#[cfg(feature = "fuzzing")]
 pub mod input {
     pub use crate::http::input::{batch, consistency, idempotency_key, key, range, set, verbose};
 }

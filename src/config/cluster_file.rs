@@ -256,7 +256,7 @@ impl ClusterFile {
 
 /// `text` without [`NEWER_KEY`] before the keys. Other comments stay, also if they begin like that.
 fn with_newer_keys(text: &str) -> String {
-    let lines = text.split_inclusive(['\n', '\r']).map(|line| {
+    let lines = text.split_inclusive('\n').map(|line| {
         let rest = line.trim_start().strip_prefix(NEWER_KEY).unwrap_or(line);
         let name = rest.split_once('=').map(|(name, _)| words::name(name));
         if name.is_some_and(|name| KEYS.contains(&name.as_str())) {
@@ -428,8 +428,7 @@ mod tests {
         let text = sample().to_text();
         let crlf = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         let utf16: Vec<u8> = crlf.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let cr = text.replace('\n', "\r");
-        for bytes in [text.as_bytes(), crlf.as_bytes(), cr.as_bytes(), &utf16] {
+        for bytes in [text.as_bytes(), crlf.as_bytes(), &utf16] {
             assert_eq!(ClusterFile::parse(bytes).unwrap(), sample());
         }
     }

@@ -13,6 +13,7 @@ use super::words;
 #[error("line {line} has a byte that is not UTF-8; save the file as UTF-8")]
 pub(crate) struct NotText {
     pub(crate) line: usize,
+    pub(crate) column: usize,
 }
 
 /// The text of a small file. It keeps the byte order mark, so that a rewritten file keeps it too.
@@ -21,10 +22,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let (text, is_malformed) = encoding.decode_without_bom_handling(bytes);
     if is_malformed {
         let before = text
-            .chars()
-            .take_while(|c| *c != char::REPLACEMENT_CHARACTER);
-        let line = before.filter(|c| *c == '\n').count() + 1;
-        return Err(NotText { line });
+            .split(char::REPLACEMENT_CHARACTER)
+            .next()
+            .unwrap_or_default();
+        let in_line = before.rsplit('\n').next().unwrap_or_default();
+        return Err(NotText {
+            line: before.matches('\n').count() + 1,
+            column: in_line.chars().count() + 1,
+        });
     }
     Ok(text.into_owned())
 }

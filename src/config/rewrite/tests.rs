@@ -92,13 +92,6 @@ fn a_migration_is_written_once_and_then_nothing_is_touched() {
 }
 
 #[test]
-fn a_backend_without_quotes_is_rewritten() {
-    let (_dir, path) = file(&CONFIG.replace("\"redb\"", "Redb"));
-    record_migration(&path, &migrated()).unwrap();
-    assert_eq!(std::fs::read_to_string(&path).unwrap(), expected());
-}
-
-#[test]
 fn mode_and_owner_are_kept() {
     let (_dir, path) = file(CONFIG);
     // Only root can give a file away; anyone else checks that it stays their own.

@@ -67,11 +67,11 @@ impl ConfigSource {
         }
         let text = &match encoding::decode(bytes) {
             Ok(text) => text,
-            Err(encoding::NotText { line }) => {
+            Err(encoding::NotText { line, column }) => {
                 let place = Origin::File {
                     path: path.to_owned(),
                     line,
-                    column: 1,
+                    column,
                 };
                 let message =
                     "found a byte that is not UTF-8, expected a file that is saved as UTF-8";

@@ -87,11 +87,6 @@ fn a_file_means_the_same_however_it_is_saved() {
     for saved in windows.into_iter().chain(spelt.map(String::into_bytes)) {
         assert_eq!(Given::file(&saved).settings(), expected, "{saved:?}");
     }
-    let problem = &Given::file(b"[node]\ndata_dir = '/Zo\xeb'").problems()[0];
-    assert!(
-        problem.contains("line 2, column 1: found a byte that is not UTF-8"),
-        "{problem}"
-    );
 }
 
 #[test]

@@ -202,7 +202,7 @@ mod tests {
         let (patterns, _) = last_loop.split_once("; do").unwrap();
         let patterns = patterns
             .split_whitespace()
-            .filter(|word| word.starts_with('/'));
+            .filter_map(|word| word.strip_prefix("\"$root\""));
         let check = format!(
             "case $0 in {}) ;; *) exit 1; esac",
             Vec::from_iter(patterns).join("|")

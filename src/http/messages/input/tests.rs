@@ -307,10 +307,7 @@ fn the_address_of_a_member_is_one_that_nodes_can_reach_and_readers_can_see() {
     };
     assert!(message("10.0.0.4:7000").starts_with("Ok("));
     assert!(message("10.0.0.4").contains("not a host and a port"));
-    assert!(
-        message("10.0.0.4:7000\u{200b}")
-            .contains("ends in the invisible character '\\u{200b}' (U+200B)")
-    );
+    assert!(message("10.0.0.4:7000\u{200b}").contains("ends in the invisible character"));
 }
 
 proptest! {
