@@ -1,5 +1,18 @@
-//! Reads what people type and save: in files, variables, credentials and options, for all three
-//! programs. A text with one meaning is taken; one with two is refused, with the cause.
+//! Parses what people type and save: values in files, environment variables, credentials and options,
+//! for all three programs.
+//!
+//! Such text often arrives with stray quotes, blanks, invisible characters or an unexpanded `~`. If the
+//! text can mean only one thing, it is accepted. If it is ambiguous, it is refused with an error that
+//! names the cause.
+//!
+//! - [`encoding`]: decodes a file as UTF-8 or UTF-16.
+//! - [`words`]: strips blanks, quotes and comments, and parses names and booleans.
+//! - [`invisible`]: finds invisible characters.
+//! - [`quantity`]: parses numbers, sizes and durations.
+//! - [`address`]: parses network addresses.
+//! - [`path`](mod@path): parses paths that no shell has expanded.
+//! - [`standard_stream`]: recognises `-` as standard input or output.
+//! - [`secret`]: reads tokens and secrets, and warns of placeholders.
 
 pub(crate) mod address;
 pub(crate) mod encoding;

@@ -1,7 +1,8 @@
-//! Paths that no shell has expanded.
+//! Parses paths that no shell has expanded.
 //!
-//! Taken literally, `~/aspen` is a new directory named `~`, in which a node starts empty. A path
-//! that is in use under its literal name keeps that meaning, because the data is there.
+//! Taken literally, `~/aspen` would be a new directory below one named `~`, and a node would start
+//! empty in it. So `~/` is expanded. But if the literal path is already in use, it keeps its literal
+//! meaning, because the data is there.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

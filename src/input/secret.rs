@@ -1,4 +1,4 @@
-//! Tokens and secrets. No text from this module shows one.
+//! Reads tokens and secrets. No error or warning from this module includes the secret.
 
 use std::io::{self, Read};
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! `-` in the place of a path. It never names a file; `./-` does.
+//! Handles `-` in place of a path, which stands for standard input or output. A file of that name must
+//! be written as `./-`.
 
 use std::path::{Path, PathBuf};
 

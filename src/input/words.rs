@@ -1,5 +1,5 @@
-//! Frees a value from what surrounds it: blanks, line ends, quotes and comments. Docker's and
-//! systemd's environment files leave some of these in the value.
+//! Strips what surrounds a value: blanks, line ends, quotes and comments. Docker's and systemd's
+//! environment files leave some of these in the value.
 
 use super::invisible::{Invisible, is_invisible};
 

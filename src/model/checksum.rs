@@ -1,9 +1,10 @@
-//! The running checksum of a state machine: the sum of one hash for each row.
+//! The row checksum of a state machine: the sum of one hash for each row.
 //!
-//! A sum does not depend on the order of the rows, so a transaction updates it from the rows that it
-//! changes alone. It is stored with the position that it is valid for. A program that does not know
-//! the record moves the position of the file and leaves the record behind, which is not corruption.
-//! `docs/internals/formats.md` has the encoding.
+//! A sum does not depend on the order of the rows, so a transaction can update it from just the rows
+//! that it changes. The checksum is stored together with the last applied entry for which it is valid,
+//! its *position*. A program that does not know this record, such as a legacy node, applies entries
+//! without updating it. The two positions then differ, which means that the checksum is outdated, not
+//! that the file is corrupt. `docs/internals/formats.md` has the encoding.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
@@ -12,9 +13,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 use super::expiry::Expiry;
 use super::raft_metadata::{CLUSTER, FEATURE_LEVEL, LAST_MEMBERSHIP, LogId};
 
-/// The name of the record in the metadata.
+/// Key of the row checksum in the state machine's metadata table.
 pub(crate) const CHECKSUM: &str = "aspen_checksum";
-/// The only mismatch that an operator's edit can cause. Other releases match these words.
+/// The defect that is reported if the rows do not add up to the checksum. It is the only mismatch that
+/// an operator's manual edit can cause. Do not reword it: `aspenctl`, also of other releases, looks for
+/// this text in a node's recorded cause of corruption.
 pub(crate) const WRONG_ROWS: &str = "its rows do not match their checksum";
 
 /// The hashes of some rows, added modulo 2^128.
@@ -22,6 +25,8 @@ pub(crate) const WRONG_ROWS: &str = "its rows do not match their checksum";
 pub(crate) struct RowSum(u128);
 
 impl RowSum {
+    /// The hash of one row. `table` numbers the kind of row, so that equal bytes in different tables
+    /// hash differently.
     fn of(table: u64, key: impl AsRef<[u8]>, value: &[u8]) -> Self {
         let seed = xxh3_64_with_seed(key.as_ref(), table);
         Self(xxh3_128_with_seed(value, seed))
@@ -44,7 +49,8 @@ impl RowSum {
         Self::of(3, key, &[&index.to_le_bytes(), record].concat())
     }
 
-    /// Whether the sum covers this metadata record. The last applied entry is its position instead.
+    /// Whether the metadata record `name` is part of the sum. The last applied entry is not: it is
+    /// stored beside the sum, as the checksum's position.
     pub(crate) fn covers(name: &str) -> bool {
         [LAST_MEMBERSHIP, CLUSTER, FEATURE_LEVEL].contains(&name)
     }
@@ -84,20 +90,23 @@ impl SubAssign for RowSum {
     }
 }
 
-/// What a [`RowChecksum`] is the sum of.
+/// Which rows the sum in a [`RowChecksum`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage {
-    /// Only the changes since the file had no checksum. A scrub adds the rest.
+    /// Only the changes since the file was found without a valid checksum. The sum verifies nothing
+    /// until a scrub has added the other rows.
     Changes = 0,
     /// All rows.
     Whole = 1,
-    /// The record or the file's position was corrupt. This stays until the rows are accepted.
+    /// The checksum's record or the file's last applied entry was found corrupt. The checksum stays in
+    /// this state until an operator accepts the rows.
     Broken = 2,
 }
 
-/// The checksum of a state machine.
+/// The row checksum of a state machine, as it is stored in the record [`CHECKSUM`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowChecksum {
+    /// The last applied entry at which `sum` is valid.
     pub(crate) position: Option<LogId>,
     pub(crate) sum: RowSum,
     pub(crate) coverage: Coverage,
@@ -113,9 +122,11 @@ impl RowChecksum {
         }
     }
 
-    /// What `record` means for a file whose last applied entry is `position`.
+    /// Interprets the stored `record` for a file whose last applied entry is `position`. If the record
+    /// is missing or outdated, the sum starts again at zero with [`Coverage::Changes`].
     pub(crate) fn of(record: Option<&[u8]>, position: Option<LogId>) -> Self {
-        // No program takes a file back within the term of one leader.
+        // No program moves the last applied entry backwards within one leader's term, so that indicates
+        // corruption.
         let went_back = |stored: Option<LogId>| {
             stored.zip(position).is_some_and(|(was, is)| {
                 (was.term, was.node_id) == (is.term, is.node_id) && is.index < was.index
@@ -133,12 +144,14 @@ impl RowChecksum {
         }
     }
 
-    /// The last entry that a program which keeps the checksum has applied to the file of `record`.
+    /// The position stored in `record`: the last entry applied by a program that maintains the
+    /// checksum. `None` if the record is corrupt or has no position.
     pub(crate) fn position_in(record: &[u8]) -> Option<LogId> {
         Self::decode(record)?.position
     }
 
-    /// What is wrong with a file whose rows add up to `found`, if anything is known to be.
+    /// The defect of a file whose rows add up to `found`. `None` if the sums match, or if the checksum
+    /// does not cover all rows yet.
     pub(crate) fn mismatch(&self, found: RowSum) -> Option<&'static str> {
         match self.coverage {
             Coverage::Whole if self.sum != found => Some(WRONG_ROWS),

@@ -195,7 +195,7 @@ impl From<Plain> for Request {
 }
 
 impl Request {
-    /// Whether a stored value decides if it takes effect.
+    /// Whether the request is conditional: a stored value decides whether it takes effect.
     pub(crate) fn has_condition(&self) -> bool {
         match self {
             Self::Idempotent(once) => once.change.expects_values(),
@@ -203,7 +203,7 @@ impl Request {
         }
     }
 
-    /// The feature level that a cluster needs before this may enter its log.
+    /// The feature level that a cluster needs before this request may enter its log.
     pub(crate) fn feature_level(&self) -> u32 {
         u32::from(match self {
             Self::Idempotent(once) => matches!(once.change, Change::Transaction(_)),

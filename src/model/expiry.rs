@@ -1,17 +1,18 @@
-//! What a state machine stores for a key with a ttl. It holds no time of any clock, so all members
-//! have the same rows.
+//! What a state machine stores for a key with a TTL. No timestamp is stored, because clocks differ and
+//! all members must have the same rows.
 
 use std::collections::BTreeMap;
 
 use super::digest::{Digester, RowsDigest};
 
-/// The index of the entry that wrote a key, and the key's ttl in seconds.
+/// The index of the entry that wrote a key, and the key's TTL in seconds.
 pub(crate) type Expiry = (u64, u32);
 
-/// All keys with a ttl. Every node has a timer for each, so they fit into memory.
+/// All keys with a TTL. They fit into memory, since every node already keeps a timer for each.
 pub(crate) type Expiries = BTreeMap<String, Expiry>;
 
-/// `None` if no key has a ttl: what is compared or stored is then as in releases without expiry.
+/// The digest of all TTLs. It is `None` if no key has a TTL, so that such data compares and is stored
+/// exactly as in releases without expiry.
 pub(crate) fn digest(expiries: &Expiries) -> Option<RowsDigest> {
     let mut digester = Digester::default();
     for (key, (index, ttl)) in expiries {

@@ -61,32 +61,37 @@ fn fewest_records() -> u64 {
     max_records().min(MAX_BYTES / MAX_RECORD_BYTES)
 }
 
-/// Whether a record certainly still exists after so many further entries.
+/// Whether a new record is certain to still exist after `entries` further log entries.
 pub(crate) fn outlasts(entries: u64) -> bool {
     entries < fewest_records()
 }
 
-/// An allowance for the writes that enter the log between the check of a write and its own entry.
-/// It is about twice as many as a node accepts at a time.
+/// An allowance for the writes that can enter the log between the leader's check of a write and that
+/// write's own entry. It is about twice as many as a node accepts at a time.
 pub(crate) fn concurrent_writes() -> u64 {
     fewest_records() / 4
 }
 
-/// What a state machine remembers of one idempotency key, and of the writes after one index.
+/// The records that the leader needs to decide whether an idempotent write may enter the log. The write
+/// comes with its key and with an index, `after`, which was committed before the write was first sent.
+/// If an earlier attempt was applied, its entry is later than `after`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recollection {
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub(crate) applied: u64,
-    /// The key's record, and the index of its entry.
+    /// The record of the write's own idempotency key, with the index of the entry that made it.
     pub(crate) own: Option<(u64, IdempotencyRecord)>,
-    /// The oldest record after the index.
+    /// The oldest record whose entry is later than `after`.
     pub(crate) first_after: Option<IdempotencyRecord>,
+    /// The newest of all records.
     pub(crate) newest: Option<IdempotencyRecord>,
 }
 
 impl Recollection {
-    /// Whether all records after the index certainly exist after so many further entries, at least
-    /// one. If some are gone already, `first_after` is the oldest of a full table, and goes next.
+    /// Whether all records later than `after` are certain to still exist after `entries` further log
+    /// entries. `entries` must be at least 1, so that the answer is also false if some of these records
+    /// are evicted already: `first_after` is then the oldest record of a full table, and the next to be
+    /// evicted.
     pub(crate) fn outlasts(&self, entries: u64) -> bool {
         let (Some(first), Some(newest)) = (&self.first_after, &self.newest) else {
             return outlasts(entries);
@@ -108,7 +113,7 @@ pub struct IdempotencyRecord {
     pub fingerprint: u128,
     /// How many idempotent writes there have been, this one included.
     pub(crate) total_count: u64,
-    /// Total bytes of the records of these writes.
+    /// Total bytes of the records of all these writes, including the records that were evicted.
     pub(crate) total_bytes: u64,
     /// The outcome of the write.
     pub result: RecordedOutcome,

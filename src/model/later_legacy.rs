@@ -1,5 +1,6 @@
-//! Recognises what later versions of the legacy program stored. Aspen reads the formats up to that
-//! of 7 December 2025; the later ones must be refused by name, and not as corruption.
+//! Recognises data that later versions of the legacy program stored. Aspen reads the legacy formats up
+//! to that of 7 December 2025. A later format must be refused as unsupported, not reported as
+//! corruption.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ pub(crate) const UNSUPPORTED: &str = "an unsupported version of the legacy progr
     than that of 7 December 2025. The file is not corrupt, and was left as it is: \
     migrate/legacy-reference.md in the manual says how to import its keys";
 
-/// What these versions added to a SQLite state machine.
+/// The tables and indexes that the later versions added to a SQLite state machine.
 pub(crate) const SCHEMA_OBJECTS: [&str; 4] = [
     "vault_metadata",
     "vault_access_log",
@@ -18,12 +19,14 @@ pub(crate) const SCHEMA_OBJECTS: [&str; 4] = [
     "idx_access_time",
 ];
 
-/// The variants of an entry's payload.
+/// The variant numbers of an entry's payload: a request, and a membership.
 const REQUEST: u32 = 1;
 const MEMBERSHIP: u32 = 2;
-/// `Set`, `SetMulti` and `Delete`. From here on, the legacy program's variants differ from ours.
+/// How many request variants Aspen shares with the legacy program: `Set`, `SetMulti` and `Delete`.
+/// Higher variant numbers have different meanings in the two programs.
 const SHARED_REQUESTS: u32 = 3;
-/// A member's id, its Iroh key, and the length of its list of addresses.
+/// The minimum size of a member in a later version: its ID, its Iroh key, and the length of its list of
+/// addresses.
 const IROH_MEMBER_BYTES: u64 = 8 + 32 + 8;
 
 /// Whether an entry of a legacy Raft log is of a later version.
@@ -42,7 +45,8 @@ pub(crate) fn is_membership(bytes: &[u8]) -> bool {
     bincode::deserialize_from::<_, Option<LogId>>(&mut rest).is_ok() && has_iroh_members(rest)
 }
 
-/// Whether `rest` has valid sets of voters, and then a key where the first member's address belongs.
+/// Whether the encoded membership in `rest` has valid sets of voters, followed by members that have an
+/// Iroh key where the supported format has an address as text.
 fn has_iroh_members(mut rest: &[u8]) -> bool {
     let start = bincode::deserialize_from::<_, (Vec<BTreeSet<u64>>, u64)>(&mut rest);
     start.is_ok_and(|(voters, members)| {

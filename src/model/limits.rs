@@ -3,7 +3,7 @@
 //! All members apply a log entry and all backends store it, so an invalid write is refused before it
 //! enters the log. A key to be deleted may have any length, so that the long keys of legacy data
 //! can be removed. In a batch, such keys still count toward the limits on keys and on bytes.
-//! Legacy data may also have the empty key, and keys with U+0000. Only `SetMulti` may set those.
+//! Legacy data may also have the empty key, and keys with U+0000. Only `SetMulti` may set such keys.
 
 use std::collections::HashSet;
 
@@ -26,7 +26,8 @@ pub const MAX_BATCH_KEYS: usize = 1024;
 pub(crate) const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
-/// The longest ttl in seconds: ten years. A timestamp that is given by mistake is larger.
+/// The longest TTL in seconds: ten years. A Unix timestamp that is passed by mistake is larger, and so
+/// is refused.
 pub(crate) const MAX_TTL: u32 = 3650 * 86_400;
 
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
@@ -75,10 +76,7 @@ pub enum InvalidWrite {
     ManyConditions,
 }
 
-/// Checks a key that is to be written.
-///
-/// # Errors
-/// When it is over its limit, empty, or holds U+0000.
+/// Checks a key that is to be written: it must be within its limit, not empty, and without U+0000.
 pub(crate) fn check_key(key: &str) -> Result<(), InvalidWrite> {
     check_key_length(key)?;
     match key {
@@ -95,10 +93,7 @@ fn check_key_length(key: &str) -> Result<(), InvalidWrite> {
     Ok(())
 }
 
-/// Checks a value that is to be written.
-///
-/// # Errors
-/// When it is over its limit.
+/// Checks that a value that is to be written is within its limit.
 pub(crate) fn check_value(value: &str) -> Result<(), InvalidWrite> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(InvalidWrite::LargeValue(value.len()));
@@ -115,18 +110,12 @@ pub fn check_pair(key: &str, value: &str) -> Result<(), InvalidWrite> {
     check_value(value)
 }
 
-/// Checks a change that a client asks for.
-///
-/// # Errors
-/// When it may not enter the log.
+/// Checks whether a change that a client asks for may enter the log.
 pub(crate) fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
     check_change(change, |never| match *never {})
 }
 
-/// Checks a request that another node forwards.
-///
-/// # Errors
-/// When it may not enter the log.
+/// Checks whether a request that another node forwards may enter the log.
 pub(crate) fn check_request(request: &Request) -> Result<(), InvalidWrite> {
     check_change(request, |idempotent| {
         if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&idempotent.key.len()) {

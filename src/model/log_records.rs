@@ -1,21 +1,25 @@
-//! Aspen's own records in the metadata table of the Raft log, as far as the plan of a start reads them.
+//! The keys and types of Aspen's own records in the metadata table of the Raft log. Only the records
+//! that are read before Raft starts, to plan a start or a repair, are defined here; `raft` defines the
+//! others.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// Key of the identity in the log's metadata table: JSON.
+/// Key of the [`NodeIdentity`], as JSON.
 pub(crate) const IDENTITY: &str = "identity";
 
-/// Key of the last entry of the most recently installed snapshot, in the same table: a log id,
-/// encoded like the others.
+/// Key of the log ID of the last entry in the most recently installed snapshot. It is encoded like the
+/// log's other positions.
 pub(crate) const INSTALLING: &str = "installing_snapshot";
 
-/// Key of the incarnations of other nodes by id: JSON.
+/// Key of the incarnation of each known peer, as JSON by node ID. An incarnation is a random number
+/// that identifies a data directory.
 pub(crate) const PEER_INCARNATIONS: &str = "met";
 
-/// Key of the last committed membership, encoded as in a state machine. It outlasts the purge of its
-/// entry, so that a start can check the state machine's record. It may be missing or out of date.
+/// Key of the last committed membership, encoded as in a state machine. The record remains when the
+/// membership's entry is purged, so that a start can check the state machine's membership against it.
+/// It may be missing or out of date.
 pub(crate) const COMMITTED_MEMBERSHIP: &str = "committed_membership";
 
 /// Key of the cause of corruption in the state machine: text, empty while the node is intact.
@@ -23,7 +27,7 @@ pub(crate) const CORRUPTION: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
 pub(crate) const ACCEPTED: &str = "accepted";
 
-/// Key of the last entry of the last backup that was kept: 8 bytes, little-endian.
+/// Key of the last applied index of the newest backup that was kept: 8 bytes, little-endian.
 pub(crate) const LAST_BACKUP_INDEX: &str = "last_backup_index";
 
 /// Decodes an index of 8 bytes, little-endian.
@@ -47,7 +51,7 @@ pub(crate) struct NodeIdentity {
     pub(crate) since: Option<u64>,
 }
 
-/// The message for an identity in `log`, the node's or a peer's, that does not decode.
+/// The error message for an identity in `log` that does not decode, whether the node's own or a peer's.
 pub(crate) fn identity_corrupt(log: &Path) -> String {
     let log = log.display();
     format!("the identity recorded in {log} is corrupt")

@@ -4,7 +4,7 @@
 //! Log entries and messages between nodes use the same encoding. The pairs in a state machine do
 //! not: they are stored as plain text.
 //!
-//! bincode 1.3.3 is pinned and gets no new releases; no other module calls it.
+//! bincode 1.3.3 is pinned and gets no new releases. Only this module and `later_legacy` call it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,8 +25,9 @@ pub(crate) const CLUSTER: &str = "aspen_cluster";
 /// Key of the cluster's feature level in the metadata tables of both backends, once it was raised.
 pub(crate) const FEATURE_LEVEL: &str = "aspen_feature_level";
 
-/// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. It
-/// travels with every copy, and tells each member that the entries up to it lead to other rows.
+/// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. The
+/// record is part of every copy of the state machine. It tells each member that replaying the log up to
+/// this index would not produce these rows.
 pub(crate) const ACCEPTED_AT: &str = "aspen_accepted";
 
 /// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about

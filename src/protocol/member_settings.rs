@@ -1,7 +1,8 @@
-//! What a member tells another of its settings, so that they can notice a difference.
+//! The settings that members report to each other, so that they can notice when their settings differ.
 //!
-//! No token leaves its node. A member that asks for [`TokenFingerprints`] sends a new random key each time,
-//! so a response shows only whether tokens are equal, and cannot be looked up or used again.
+//! No token leaves its node. A member that asks for [`TokenFingerprints`] sends a new random key each
+//! time. So a response shows only whether tokens are equal; a fingerprint cannot be looked up in a
+//! table or replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

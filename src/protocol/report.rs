@@ -1,4 +1,4 @@
-//! What a member tells another of its progress, so that they can decide which of them leads.
+//! The progress that members report to each other, so that they can decide which of them should lead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Founds a cluster of one node on data that another cluster wrote. The node must not be running.
+//! Bootstraps a cluster of one node on data that another cluster wrote. The node must not be running.
 //!
-//! The log gets two more entries: this node as the only member, and the new cluster's id. The
-//! directory gets another identity, so that nodes of the old cluster are fenced when they call.
-//! Further members are added in the usual way.
+//! The Raft log gets two more entries: a membership with only this node, and the new cluster's ID. The
+//! identity recorded in the log changes too, so that nodes of the old cluster are fenced when they
+//! connect. Further members are added in the usual way.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,7 +25,7 @@ const BOOTSTRAP_ENTRIES: u64 = 2;
 /// A key in the log's metadata table. It is present if [`bootstrap_cluster`] created the log.
 const BOOTSTRAPPED: &str = "founded";
 
-/// Why no cluster could be founded.
+/// Why a new cluster could not be bootstrapped.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NewClusterError {
     /// The log cannot be made, opened or written.
@@ -43,7 +43,7 @@ pub(crate) enum NewClusterError {
 }
 
 impl NewClusterError {
-    /// The exit code that fits.
+    /// The exit code for this error.
     #[must_use]
     pub(crate) fn exit(&self) -> Exit {
         match self {
@@ -66,7 +66,7 @@ pub(crate) struct NewCluster {
     pub at: LogId,
 }
 
-/// The node that a log belongs to.
+/// Which node a Raft log belongs to, and whether the log holds data of that node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Owner {
     /// The node's id and its cluster's id; `None` if they are not recorded yet.
@@ -79,8 +79,9 @@ pub(crate) struct Owner {
     pub(crate) installing: Option<LogId>,
 }
 
-/// Makes the empty log of a node that is to join this cluster, and no other. Without it, the node joins
-/// the first cluster that calls, and a former one may still have its address.
+/// Creates an empty Raft log that binds node `node_id` to the cluster `cluster_id`. Without this log,
+/// an empty node joins the first cluster that connects to it, and a former cluster may still have the
+/// node's address.
 pub(crate) fn assign_cluster(
     log: &Path,
     node_id: u64,
@@ -98,10 +99,7 @@ pub(crate) fn assign_cluster(
     durable::fsync_parent(log).map_err(|error| NewClusterError::Write(error.into_io()))
 }
 
-/// Reads which node a log belongs to.
-///
-/// # Errors
-/// When the log cannot be opened or read.
+/// Reads which node a Raft log belongs to.
 pub(crate) fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = records::recorded(&opened, log)?;
@@ -134,10 +132,11 @@ fn ends_before(log: &Log, entry: LogId) -> bool {
 /// Makes node `node_id`, which its peers reach at `address`, the only member of the new cluster
 /// that `recovery` describes. An existing log keeps its entries, and all of them will be applied.
 ///
-/// `applied` is the last entry of the state machine. A log that is new, or ends before that entry,
-/// continues after it. `None` is enough if the log is known to reach that entry.
+/// `applied` is the state machine's last applied entry. If the log is new, or ends before that entry,
+/// the new entries follow `applied`. Pass `None` if the log is known to reach that entry.
 ///
-/// The new cluster replaces that of an existing log, and those in `replaced`.
+/// The clusters in `replaced`, and the cluster of an existing log, are recorded as predecessors of the
+/// new cluster.
 ///
 /// # Errors
 /// When the log cannot be opened or written. Its unapplied entries are then still there, but it may
@@ -177,7 +176,8 @@ pub(crate) fn bootstrap_cluster(
         provisional: false,
         since: Some(cluster_id_index),
     };
-    // This comes first, because the new identity overwrites the only record of the old one.
+    // Save the predecessors first, because the new identity overwrites the only record of the old
+    // cluster's ID.
     replaced.add(Predecessors::load(&opened)?);
     let former = records::recorded(&opened, log).ok().flatten();
     replaced.clusters.extend(former.map(|it| it.cluster_id));

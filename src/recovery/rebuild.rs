@@ -1,10 +1,11 @@
-//! Gives a stopped node an intact state machine that its own Raft log continues: a copy of a backup, or
-//! none at all if the log has every entry. The next start applies the rest, as after any crash. The log
-//! keeps the node's identity, its vote and its indexes.
+//! Replaces the corrupt state machine of a stopped node with one that the node's own Raft log can
+//! continue. The replacement is a copy of a backup, or an empty state machine if the log still has
+//! every entry. The next start applies the remaining entries, as after any crash. The log keeps the
+//! node's identity, its vote and its indexes, unless a salvage bootstraps a new cluster.
 //!
-//! All is checked, and the copy is made, before the corrupt files are moved. After a crash in between,
-//! a start refuses the directory or makes the state machine from a whole log, and another run ends
-//! the work.
+//! All checks are done, and the copy is made, before the corrupt files are moved aside. If the repair
+//! crashes after moving them, a start either refuses the directory or rebuilds the state machine from a
+//! complete log. Running the repair again finishes the work.
 
 use std::path::{Path, PathBuf};
 
@@ -35,13 +36,14 @@ const READ_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(crate) struct Rebuild {
     pub(crate) dir: DataDir,
-    /// `None` if the log is whole.
+    /// The backup to copy. `None` if the log has every entry, so that the node can start empty.
     pub(crate) backup: Option<PathBuf>,
-    /// Makes `backup` from the corrupt file first.
+    /// With `--salvage`: first makes the file `backup` from the readable rows of the corrupt state
+    /// machine.
     pub(crate) salvage: Option<Box<Salvage>>,
     /// What is wrong with the state machine.
     pub(crate) cause: String,
-    /// The directory that gets the corrupt files.
+    /// The directory in which the corrupt files end up.
     pub(crate) aside: PathBuf,
 }
 
@@ -65,7 +67,8 @@ impl Rebuild {
             let reason = "the Raft log no longer has every entry";
             return Err(RebuildError::LogMismatch(reason.to_owned()));
         }
-        // The copy ends a live migration, which would only copy the rows once more.
+        // During a live migration, copy straight to SQLite. That ends the migration, which would
+        // otherwise copy the same rows again.
         let target = if stored.is_migrating {
             self.dir.sqlite()
         } else {
@@ -92,7 +95,7 @@ impl Rebuild {
             }
             None => {
                 set_aside(&stored.state, &unfinished)?;
-                // So the start knows that the state machine is missing on purpose.
+                // This marker tells the next start that the state machine is missing on purpose.
                 if !durable::exists(&self.dir.start_empty()) {
                     durable::create_new(&self.dir.start_empty())?;
                 }
@@ -104,7 +107,9 @@ impl Rebuild {
         self.finish(&unfinished)
     }
 
-    /// A legacy log stays as it is, and the next start converts it. It has no cluster ID to replace.
+    /// Replaces the state machine of a node that still has a legacy Raft log. The log stays as it is,
+    /// and the next start converts it. No new cluster is needed, because a legacy log has no cluster ID
+    /// to replace.
     fn replace_legacy_state(
         &self,
         backup: &Path,
@@ -127,7 +132,7 @@ impl Rebuild {
     }
 }
 
-/// Reads the entries from `next` on, which checks them.
+/// Fails unless all entries from the index `next` on can be read. Reading an entry verifies it.
 fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
     loop {
         let entries = log.read(next..u64::MAX, READ_BYTES).map_err(|error| {
@@ -140,7 +145,8 @@ fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
     }
 }
 
-/// A verified copy of `backup`, which is yet to get the name `target`.
+/// Makes a verified copy of `backup` in the backend that the name `target` implies. The caller must
+/// still publish the copy under that name.
 fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Converted, RebuildError> {
     let is_sqlite = target.ends_with(names::STATE_MACHINE_SQLITE);
     let mut corrupt = names::with_companions(target).to_vec();
@@ -164,7 +170,9 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
     Ok(convert_with(&request, &overrides, control)?)
 }
 
-/// The write-ahead log goes first: SQLite would replay it into the next database of that name.
+/// Moves the state machine and its companion files into the directory `aside`. The write-ahead log is
+/// moved before the database: if a crash left it behind, SQLite would replay it into the next database
+/// of that name.
 fn set_aside(state: &Path, aside: &Path) -> Result<(), DurableError> {
     for file in names::with_companions(state).iter().rev() {
         if durable::exists(file) {

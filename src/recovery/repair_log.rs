@@ -1,4 +1,6 @@
-//! What the Raft log of a node, running or not, offers to `aspenctl repair`.
+//! Reads a node's Raft log for `aspenctl repair`, and decides whether the log can continue a given
+//! state machine or backup. The log *continues* a state machine if it belongs to the same history and
+//! has every entry after the last applied one. No lock is taken, so the node may be running.
 
 use std::path::{Path, PathBuf};
 
@@ -24,9 +26,11 @@ use crate::raft_log::{self, LogError};
 use crate::redb::tables::FileRole;
 use crate::store::StorageError;
 
-/// The directory of the corrupt files, until the new one is in place.
+/// The directory that holds the corrupt files while a repair is unfinished. It is renamed at the end of
+/// the repair.
 pub(crate) const UNFINISHED: &str = "set-aside-damaged.unfinished";
-/// Beside a node that writes, a read of its log may fail as if that were corrupt.
+/// How often the log is read before an error counts. While the node writes to its log, a read may fail
+/// as if the log were corrupt.
 const READ_ATTEMPTS: usize = 3;
 
 /// Why a state machine cannot be rebuilt.
@@ -67,10 +71,11 @@ impl RebuildError {
 
 /// A node's Raft log, read without a lock, and the state machine that goes with it.
 pub(crate) struct RepairLog {
+    /// The part of the log that is in its database file.
     stored: StoredLog,
-    /// The entries after those of `stored`.
+    /// The entries that follow `stored` and are only in the log's write-ahead log.
     in_wal: Vec<Entry>,
-    /// It may not exist.
+    /// The path of the node's state machine. The file may not exist.
     pub(crate) state: PathBuf,
     /// Whether a live migration is unfinished, so that only the log has the writes since it began.
     pub(crate) is_migrating: bool,
@@ -123,7 +128,7 @@ impl RepairLog {
         })
     }
 
-    /// The last entry that the log no longer has.
+    /// The index of the last purged entry.
     pub(crate) fn purged(&self) -> Option<u64> {
         self.stored.purged.map(|id| id.index)
     }
@@ -133,7 +138,8 @@ impl RepairLog {
         in_wal.or(self.stored.last)
     }
 
-    /// Whether its entries alone lead to the node's rows.
+    /// Whether replaying the log on an empty state machine gives the node's rows. That is not so if
+    /// entries were purged, if an operator has accepted rows that no entry wrote, or for a legacy log.
     pub(crate) fn is_whole(&self) -> bool {
         self.stored.purged.is_none() && self.accepted().is_none() && !self.stored.is_legacy()
     }
@@ -154,7 +160,7 @@ impl RepairLog {
         self.stored.committed_members()
     }
 
-    /// The latest members, committed or not. Reads all entries.
+    /// The latest membership in the log, committed or not. Reads all entries.
     pub(crate) fn members(&self) -> Result<Option<Membership>, MigrationError> {
         let mut latest = self.stored.latest_members()?;
         for entry in &self.in_wal {
@@ -165,8 +171,14 @@ impl RepairLog {
         Ok(latest)
     }
 
-    /// `applied` if the log continues from there. Otherwise the position from which it applies no entry a
-    /// second time. In a live migration, that would skip all new writes, so the whole log is applied.
+    /// The position to record as the last applied entry of salvaged rows. `applied` is the position
+    /// that the corrupt file claims.
+    ///
+    /// If the log continues from `applied`, that is the result. If `applied` was purged, the result is
+    /// the last purged entry. If `applied` is unknown or beyond the log, the result is the end of the
+    /// log, so that no entry is applied twice. The exception is an unknown position during a live
+    /// migration: only the log has the new writes, so the result is the last purged entry if there is
+    /// one, and all remaining entries are applied.
     pub(crate) fn position_for(
         &self,
         applied: Option<LogId>,
@@ -198,7 +210,8 @@ impl RepairLog {
         }
     }
 
-    /// The last entry of the state machine `path`, if this log continues it. Reads a few of its records.
+    /// Checks that this log continues the state machine or backup at `path`, and returns that file's
+    /// last applied entry. Reads only the file's metadata and a few keys.
     pub(crate) fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
         let mismatch =
             |reason: &str| RebuildError::LogMismatch(format!("{} {reason}", path.display()));

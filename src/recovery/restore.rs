@@ -1,4 +1,4 @@
-//! The data directory during a restore.
+//! Guards the data directory during `aspenctl restore`, and cleans up after a restore that was killed.
 //!
 //! `restore` creates the Raft log first, and publishes the state machine last: that is the commit
 //! point. If `restore` is killed earlier, it leaves a log with nothing but the first entries of a
@@ -36,7 +36,8 @@ impl Drop for RestoreMarker {
     }
 }
 
-/// Marks `dir` as being restored, and removes what a killed restore has left. The caller holds its lock.
+/// Marks `dir` as being restored, and removes what a killed restore has left. The caller must hold the
+/// directory's lock.
 pub(crate) fn begin(dir: &DataDir) -> Result<RestoreMarker, NotRestorable> {
     let has_leftover_log = require_empty(dir)?;
     let marker = create_marker(dir).map_err(NotRestorable::File)?;

@@ -1,12 +1,15 @@
-//! Makes a stand-in for a backup from the readable rows of a corrupt state machine, so that `rebuild` can go on
-//! as usual. The Raft log continues that file, and supplies the writes that were not applied yet.
+//! Makes a substitute for a backup from the readable rows of a corrupt state machine, so that `rebuild`
+//! can proceed as usual. The Raft log continues this *rows file*, and supplies the writes that were not
+//! applied yet.
 //!
-//! Keys vanish without an entry, so the node founds a new cluster, as after a restore: watchers must read
-//! everything again, and no new backup replaces an old one, which may have the lost keys. That purges the
-//! log, so a copy of the log is set aside with the corrupt file.
+//! The lost keys vanish without a log entry that deletes them. So the node bootstraps a new cluster, as
+//! after a restore: watchers must then read everything again, and no new backup replaces an old backup,
+//! which may still have the lost keys. The first start of the new cluster purges the log, so a copy of
+//! the log is set aside with the corrupt file.
 //!
-//! The file of the rows gets its name last. While the log continues it, another run uses it and does not
-//! read the corrupt file, which may have been moved already.
+//! The rows file gets its final name only when it is complete. If the repair is interrupted, the next
+//! run reuses the rows file as long as the log continues it. That run does not read the corrupt file,
+//! which may have been moved already.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,8 +39,9 @@ use crate::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
 use crate::rows::sink::StopScan;
 use crate::store;
 
+/// The name of the rows file.
 const ROWS: &str = "salvaged.db";
-/// The [`Loss`], for the operator and for another run.
+/// The file that holds the [`Loss`] as JSON, for the operator and for a run that resumes the salvage.
 const LOSS: &str = "lost-keys.json";
 /// The feature level that keys with a TTL need.
 const LEVEL_OF_TTLS: u32 = 1;
@@ -46,10 +50,11 @@ const LEVEL_OF_TTLS: u32 = 1;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Loss {
     pub(crate) kept_keys: u64,
-    /// How many of the kept keys are verified.
+    /// How many of the kept keys are confirmed by a page checksum or by the row checksum.
     #[serde(default)]
     pub(crate) verified_keys: u64,
-    /// The other kept keys. They are not listed if no key is verified.
+    /// The kept keys that are not verified. Empty if no key at all is verified, since it would list
+    /// every key.
     #[serde(default)]
     pub(crate) unverified: BTreeSet<String>,
     pub(crate) lost: BTreeSet<LostKeys>,
@@ -58,7 +63,8 @@ pub(crate) struct Loss {
 }
 
 impl Loss {
-    /// Reads all of the state machine, whose node may be running.
+    /// What a salvage would lose, without changing anything. Reads the whole state machine, unless an
+    /// interrupted salvage has recorded the answer. The node may be running.
     pub(crate) fn preview(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
         match Self::of_unfinished(dir, log) {
             Some(loss) => Ok(loss),
@@ -66,7 +72,7 @@ impl Loss {
         }
     }
 
-    /// That of an interrupted salvage, if the log still continues its rows.
+    /// The loss that an interrupted salvage has recorded, if the log still continues its rows file.
     pub(crate) fn of_unfinished(dir: &DataDir, log: &RepairLog) -> Option<Self> {
         let rows = Salvage::rows_file(dir);
         log.continues(&rows).ok()?;
@@ -74,16 +80,17 @@ impl Loss {
         serde_json::from_reader(std::io::BufReader::new(file)).ok()
     }
 
-    /// Where it is recorded, in the directory of the corrupt files.
+    /// The path of the file that records the loss, in the directory `aside` of the corrupt files.
     pub(crate) fn file_in(aside: &Path) -> PathBuf {
         aside.join(LOSS)
     }
 }
 
-/// The result of a first pass. Only at its end is it known whether the suspect rows are intact.
+/// The result of reading the corrupt file once without copying anything. The copy needs a second pass,
+/// because only the sum of all rows shows whether the rows on suspect pages are intact.
 struct FirstPass {
     salvaged: Salvaged,
-    /// The last entry that counts as applied.
+    /// The entry that the rows file will record as its last applied entry.
     position: LogId,
     loss: Loss,
 }
@@ -102,7 +109,8 @@ impl FirstPass {
             .other
             .expiries
             .retain(|key, _| expiring.contains(key) && !salvaged.corrupt.contains(key));
-        // Intact rows that do not fit the log are a misplaced file, and the right one may still exist.
+        // If the rows are intact but do not fit the log, this is the wrong file and not a corrupt one.
+        // Refuse, because the right file may still exist.
         if salvaged.matches_checksum == Some(true)
             && let Err(RebuildError::LogMismatch(reason)) = log.continues(&log.state)
             && Source::peek(&log.state, FileRole::StateMachine)
@@ -145,7 +153,8 @@ fn read_rows(state: &Path, sink: SalvagedSink<'_>) -> Result<Salvaged, SourceErr
     salvage::salvage(state, Source::peek(state, FileRole::StateMachine), sink)
 }
 
-/// The record of the checksum comes first, because a hash protects it.
+/// The last applied entry according to the salvaged metadata. The position in the row checksum's record
+/// is preferred, because that record is protected by its own hash.
 fn last_applied(records: &BTreeMap<String, Vec<u8>>) -> Option<LogId> {
     let protected = records
         .get(CHECKSUM)
@@ -176,9 +185,10 @@ fn warnings(salvaged: &Salvaged, loss: &Loss, is_position_known: bool) -> Vec<St
 /// What `aspenctl repair --salvage` adds to a rebuild.
 #[derive(Debug)]
 pub(crate) struct Salvage {
-    /// What the operator has agreed to.
+    /// The loss that the operator has agreed to. The salvage fails if more keys turn out to be lost.
     pub(crate) loss: Loss,
     pub(crate) node_id: u64,
+    /// The node's peer address in the new cluster.
     pub(crate) peer: String,
     pub(crate) recovery: RecoveryRecord,
 }
@@ -188,8 +198,9 @@ impl Salvage {
         dir.path().join(UNFINISHED).join(ROWS)
     }
 
-    /// Whether `state` belongs to a node whose Raft log has later entries than the rows of `salvaged`, as
-    /// after the loss of a write-ahead log.
+    /// Whether `state` is a node's state machine, and that node's Raft log has entries that the
+    /// `salvaged` rows do not reflect. This happens, for example, when SQLite's write-ahead log was
+    /// lost.
     pub(crate) fn is_behind_log(state: &Path, salvaged: &Salvaged) -> bool {
         let Ok(log) = RepairLog::read(&DataDir::new(durable::parent(state))) else {
             return false;
@@ -201,7 +212,8 @@ impl Salvage {
             })
     }
 
-    /// Makes [`Self::rows_file`], unless an earlier run has. It changes none of the node's files.
+    /// Writes [`Self::rows_file`] and the record of the loss, unless an earlier run has done so.
+    /// Changes none of the node's files.
     pub(crate) fn save_rows(&self, dir: &DataDir, log: &RepairLog) -> Result<(), RebuildError> {
         if Loss::of_unfinished(dir, log).is_some() {
             return Ok(());
@@ -228,7 +240,7 @@ impl Salvage {
                 }
                 StopScan::when(sent.is_err())
             });
-            // A writer that has ended reports its own error.
+            // Sending fails only if the writer has ended, and the writer reports its own error.
             if sent.is_err() {
                 return Ok(());
             }
@@ -250,7 +262,9 @@ impl Salvage {
         publish(&temporary, &rows)
     }
 
-    /// No record of the corrupt file is copied. The entries that bootstrap the cluster supply what is left out.
+    /// The metadata of the rows file. No metadata record of the corrupt file is copied, because any of
+    /// them may be wrong. The entries that bootstrap the new cluster supply the final membership and
+    /// the cluster ID.
     fn metadata(&self, first_pass: &FirstPass, log: &RepairLog) -> Result<Metadata, RecordError> {
         let position = first_pass.position;
         let committed = log
@@ -266,7 +280,8 @@ impl Salvage {
                 raft_metadata::encode_last_applied(Some(position))?,
             ),
             (LAST_MEMBERSHIP, raft_metadata::encode_membership(&members)?),
-            // Otherwise a start would expect the keys that the last entries have written.
+            // Mark the rows as accepted. Otherwise a start would look for the keys that the last
+            // entries wrote, and some of those keys may be lost.
             (ACCEPTED_AT, position.index.to_le_bytes().to_vec()),
         ];
         let expiries = first_pass.salvaged.other.expiries.clone();
@@ -285,11 +300,13 @@ impl Salvage {
         })
     }
 
-    /// The Raft log must have been closed, so that its file has every entry.
+    /// Sets a copy of the Raft log aside, and then bootstraps the new cluster. The log must have been
+    /// closed, so that its database file has every entry.
     pub(crate) fn bootstrap_cluster(&self, dir: &DataDir) -> Result<(), RebuildError> {
         let log = dir.raft_log();
         let copy = DataDir::new(dir.path().join(UNFINISHED)).raft_log();
-        // The copy of an earlier run is the one from before any new cluster.
+        // Keep the copy of an earlier run: that run may already have added a new cluster to the log
+        // itself.
         if !durable::exists(&copy) {
             let original = durable::open(&log)
                 .map_err(SourceError::read(&log))
@@ -305,7 +322,7 @@ impl Salvage {
         Ok(())
     }
 
-    /// Removes the rows from the directory of the corrupt files, once the node has them.
+    /// Removes the rows file from the directory `aside`, once the node has its own copy of the rows.
     pub(crate) fn remove_work_files(aside: &Path) -> Result<(), DurableError> {
         for file in names::with_companions(&aside.join(ROWS)) {
             if durable::exists(&file) {

@@ -1,9 +1,11 @@
 //! Verifies all pages of a redb file, and that its current commit is the one that redb would open.
 //!
-//! redb's recovery changes no row. It chooses a commit, and rebuilds the allocator's state, which a
-//! reader does not need. It takes the newest commit whose pages all match their checksums. If that
-//! has other rows than the commit that the header names, the file is refused, unless the caller has
-//! chosen the earlier commit ([`CommitChoice`]).
+//! redb's crash recovery changes no row. It chooses the newest commit whose pages all match their
+//! checksums, and rebuilds the allocator's state, which a reader does not need. If the commit that redb
+//! would choose has other rows than the current commit in the header, the file is refused, unless the
+//! caller has asked for the earlier commit ([`CommitChoice`]).
+//!
+//! A commit is *torn* if a crash has left only some of its pages on the disk.
 
 use std::fs::File;
 use std::io;
@@ -27,26 +29,30 @@ use crate::rows::read_error::SourceError;
 /// would only drive the pages in use out of the processor's cache.
 const CACHE_BYTES: usize = 512 << 10;
 
-/// So many leaves must be cached for all to count as cached. If one in a thousand is not, reading those at
-/// random takes about as long as the pass that is saved.
+/// How many leaves are probed to decide whether all leaves are in the kernel's page cache. If one leaf
+/// in a thousand is not cached, reading the missing leaves at random takes about as long as the
+/// sequential pass that is skipped.
 const PROBED_LEAVES: u64 = 1_000;
 
-/// Whether the integrity check reads the leaves of the pairs.
+/// Whether the integrity check reads the leaves of the main table: the pairs, or the log entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeafCheck {
     Always,
-    /// For a caller that scans all pairs next, which verifies each leaf again. The check is then needed only
-    /// to get the leaves into the cache in sequence.
+    /// Skips the leaves if the kernel has them cached. This is for a caller that scans all pairs next:
+    /// the scan verifies each leaf anyway, so the check would only serve to load the leaves into the
+    /// cache sequentially.
     UnlessCached,
 }
 
 /// Which of the two commits in the header of a redb file is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CommitChoice {
-    /// The newer one. If that is torn, the file is refused.
+    /// The current commit, as [`Header::commit`] selects it. If that commit is torn, the file is
+    /// refused.
     #[default]
     Last,
-    /// The one before a torn commit. Only the node's other file can show that this loses no write.
+    /// The commit before a torn one. The file alone cannot show that this loses no acknowledged write;
+    /// that takes a comparison of the node's state machine with its Raft log.
     BeforeTorn,
 }
 
@@ -56,7 +62,8 @@ impl CommitChoice {
         let header = Header::read(file).map_err(SourceError::header(path))?;
         let commit = match self {
             Self::Last => header.commit().map_err(SourceError::header(path))?,
-            // Without an earlier commit, another program has recovered the file since the choice.
+            // The file had a fallback commit when the caller chose it. If that commit is gone, another
+            // program has recovered the file in the meantime.
             Self::BeforeTorn => header
                 .fallback()
                 .ok_or_else(|| SourceError::Changed(path.to_owned()))?,
@@ -65,7 +72,8 @@ impl CommitChoice {
     }
 }
 
-/// The trees of a redb file. They are read through `overlay`, which counts the bytes.
+/// The B-trees of one commit of a redb file, with the checks on them. Pages are read through `overlay`,
+/// which counts the bytes for progress reports.
 pub(crate) struct Trees<'a> {
     pub(crate) path: &'a Path,
     pub(crate) file: &'a File,
@@ -74,14 +82,16 @@ pub(crate) struct Trees<'a> {
 }
 
 impl Trees<'_> {
-    /// Verifies the checksums, and that the pages form trees.
+    /// Verifies the page checksums, and that the pages form trees. Tries the fast pass in file order
+    /// first, and walks the file in key order only if that pass does not succeed.
     pub(crate) fn verify(&self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
         let leaves = self.find_leaves(match role {
             FileRole::StateMachine => tables::KV,
             FileRole::RaftLog => tables::RAFT_LOG,
         });
         let read = leaves.map(|leaves| {
-            // Only a read of an oversized leaf shows the preflight that a row may be too long.
+            // An oversized leaf must not be skipped. Reading it raises the overlay's `largest_read`,
+            // which tells the migration's checks that a row may be too long for SQLite.
             let may_skip = leaf_check == LeafCheck::UnlessCached && !leaves.has_oversized();
             if may_skip && self.are_cached(&leaves) {
                 return Ok(true);
@@ -102,7 +112,8 @@ impl Trees<'_> {
         self.overlay.fits_into_memory() && leaves.sample(PROBED_LEAVES).all(is_cached)
     }
 
-    /// Unlike a pass in file order, this one can tell what is wrong.
+    /// Verifies all pages in key order. This is slower than a pass in file order, but it can name the
+    /// corrupt page, and tell a torn commit from other corruption.
     fn verify_in_key_order(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
         self.overlay.read_ahead(&AtomicBool::new(false));
@@ -112,7 +123,7 @@ impl Trees<'_> {
         match self.fallback(&header) {
             Some(earlier) if self.first_corrupt_page(&header, &earlier)?.is_none() => {
                 if earlier.user_root() == commit.user_root() {
-                    // Only redb's own trees are torn.
+                    // Only redb's internal trees are torn. Both commits have the same rows.
                     Ok(())
                 } else {
                     Err(SourceError::LastCommitCorrupt {
@@ -125,7 +136,7 @@ impl Trees<'_> {
         }
     }
 
-    /// The commit that redb would go back to from the one that is read.
+    /// The commit that redb would fall back to if the chosen commit failed its page checksums.
     fn fallback(&self, header: &Header) -> Option<Commit> {
         match self.commit {
             CommitChoice::Last => header.fallback(),
@@ -152,8 +163,8 @@ impl Trees<'_> {
         }
     }
 
-    /// Whether the last commit changed rows, and is torn. Corruption in the commit before it is found when
-    /// that one is read.
+    /// Whether the last commit changed rows and is torn. The commit before it is not verified here:
+    /// corruption in that commit is found when its pages are read.
     pub(crate) fn is_torn(&self) -> Result<bool, SourceError> {
         let (header, commit) = self.current_commit()?;
         let earlier = self.fallback(&header);
@@ -170,7 +181,9 @@ impl Trees<'_> {
         }
     }
 
-    /// Tells a torn commit from other corruption, if `error` is a failed checksum: the advice differs.
+    /// If `error` is a failed page checksum, checks whether the cause is a torn commit, and returns the
+    /// more precise error. The operator gets different advice for a torn commit than for other
+    /// corruption.
     pub(crate) fn explain(&self, error: SourceError) -> SourceError {
         if let SourceError::Corrupt { source, .. } = &error
             && let Some(RedbError::Tree(TreeError::Checksum(_))) = source.downcast_ref()
@@ -181,8 +194,9 @@ impl Trees<'_> {
         error
     }
 
-    /// Fails if a newer commit with other rows only seems rolled back: it is whole, so the primary
-    /// flag has flipped.
+    /// Fails if the header holds a newer commit with other rows that looks rolled back, but has only
+    /// intact pages. redb would not have rolled such a commit back, so the header's primary flag must
+    /// be corrupt.
     pub(crate) fn require_newest_commit(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
         let newer = header.rolled_back_commit();
@@ -199,7 +213,7 @@ impl Trees<'_> {
         }
     }
 
-    /// Verifies all pages but the leaves of `table`, and returns where these are.
+    /// Verifies all pages except the leaves of `table`, and returns the positions of those leaves.
     pub(crate) fn find_leaves(&self, table: &str) -> Result<Leaves, TreeError> {
         let (header, commit) = self.current_commit().map_err(io::Error::other)?;
         if !self.overlay.fits_into_memory() {
@@ -210,14 +224,15 @@ impl Trees<'_> {
         tree::walk_to_leaves(&commit, header.layout(), table, &mut read, &prefetch)
     }
 
-    /// Does [`Leaves::read`] in large reads. If the file fits into memory, they stay cached.
+    /// Runs [`Leaves::read`] with sequential reads. The leaves stay in the kernel's page cache only if
+    /// the file fits into memory or is a Raft log.
     pub(crate) fn read_leaves(
         &self,
         leaves: &Leaves,
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
         durable::advise_sequential(self.file);
-        // The end of a Raft log is read again at once.
+        // A Raft log stays cached, because its last entries are read again right after the check.
         let stays_cached =
             self.overlay.fits_into_memory() || leaves.table() == tables::RAFT_LOG.as_bytes();
         let mut dropped_until = 0;
@@ -234,7 +249,8 @@ impl Trees<'_> {
         leaves.read(&mut read_once, sink)
     }
 
-    /// Has redb check a verified file of format 3. Returns whether its allocator's state is right.
+    /// Runs redb's own integrity check through the overlay, and returns whether the allocator's state
+    /// was correct. The file must have format 3, and its pages must have been verified.
     pub(crate) fn check_allocator(&self) -> Result<bool, SourceError> {
         let (header, commit) = self.current_commit()?;
         let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);

@@ -1,9 +1,10 @@
 //! Lookups and ordered scans in a redb file of format 2 or 3, without redb, and without a check of
 //! the whole file beforehand.
 //!
-//! The header has the checksum of the root, and each page has those of its children. Every page is
-//! compared with that checksum whenever it is read, and only the part that it covers is used. So a
-//! result, "no such key" included, is that of the commit as it was written, or an error.
+//! The header has the checksum of the root page, and each branch has the checksums of its children.
+//! Every page is compared with its checksum whenever it is read, and only the bytes that the checksum
+//! covers are used. So a read either fails, or returns exactly what the commit wrote. That includes the
+//! answer "no such key".
 //!
 //! Invariants: no path has more than [`MAX_DEPTH`] pages; the keys of a scan are strictly ordered,
 //! so it visits no leaf twice; nothing is cached, so threads share a table without a lock.
@@ -26,9 +27,9 @@ use crate::os::buffer;
 /// Which rows a scan visits.
 #[derive(Clone, Copy)]
 pub(crate) enum Direction<'a> {
-    /// Those from this key on, in order.
+    /// The rows from this key on, in key order.
     From(&'a [u8]),
-    /// All, the last one first.
+    /// All rows, in reverse key order.
     Backwards,
 }
 
@@ -38,11 +39,13 @@ pub(crate) type BytesSink<'a, B> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlo
 /// Reads the page at a byte offset of the file.
 pub(crate) type ReadPage = Arc<dyn Fn(u64, &mut [u8]) -> io::Result<()> + Send + Sync>;
 
-/// One table of one commit. Its keys are text, or numbers if their width is fixed.
+/// One table of one commit, whose pages are verified on every read. Keys of variable width are ordered
+/// as bytes; keys of a fixed width are ordered as little-endian numbers.
 pub(crate) struct CheckedTable {
     read_page: ReadPage,
     layout: Layout,
-    /// `None` if the table is empty.
+    /// The reference to the root page, and the layout of the table's pages. `None` if the table is
+    /// empty.
     root: Option<([u8; ROOT_BYTES], Tree)>,
     /// redb's names of the types of keys and values; `None` for a multimap.
     types: Option<[String; 2]>,
@@ -109,7 +112,7 @@ impl CheckedTable {
         }
     }
 
-    /// Hands rows to `sink`. If that ends the scan, returns its reason.
+    /// Passes rows to `sink`. If `sink` breaks, returns the value that it broke with; otherwise `None`.
     pub(crate) fn scan<B>(
         &self,
         direction: Direction<'_>,
@@ -132,7 +135,8 @@ impl CheckedTable {
                 None => drop(path.pop()),
                 Some(n) if page.is_branch() => {
                     let child = with_slots(self.read_child(page, n)?)?;
-                    // Only the first leaf can end before the first key.
+                    // Only the first leaf of a scan can have no row to visit, when all its keys are
+                    // below the start key.
                     empty_leaves += u8::from(child.0.is_empty());
                     if empty_leaves > 1 {
                         return Err(page.malformed("has keys out of order"));
@@ -201,7 +205,8 @@ impl CheckedTable {
     }
 }
 
-/// The part of a page that has matched its checksum.
+/// A page, cut to the bytes that have matched its checksum. Only a salvage keeps an unverified page in
+/// this type, from `read_unchecked`.
 struct CheckedPage {
     at: u64,
     bytes: Vec<u8>,
@@ -233,7 +238,7 @@ impl CheckedPage {
         value.ok_or_else(|| self.malformed("has a value that lies outside the page"))
     }
 
-    /// The first slot that can hold `key` or a later one.
+    /// The first slot that can hold `key` or a greater key.
     fn first_from(&self, key: &[u8]) -> Result<usize, TreeError> {
         let (mut low, mut high) = (0, page::count(&self.bytes));
         while low < high {

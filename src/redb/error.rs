@@ -46,10 +46,10 @@ impl RedbError {
 }
 
 impl SourceError {
-    /// Adds the file to an error about its header.
+    /// Returns a function that converts an error in the header of the file `path`.
     pub(crate) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
         move |source| match source {
-            // A failed read says nothing about the content.
+            // An I/O error does not show that the header is corrupt.
             HeaderError::Read(source) => Self::read(path)(source),
             source => Self::Header {
                 path: path.to_owned(),

@@ -1,4 +1,4 @@
-//! redb's table of the keys with a ttl, which is made with the first such key.
+//! The redb table of the keys that have a TTL. The table is created when the first key gets a TTL.
 
 use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableError};
 
@@ -7,7 +7,7 @@ use crate::model::expiry::{Expiries, Expiry};
 
 pub(crate) const TABLE: TableDefinition<'_, &str, Expiry> = TableDefinition::new(tables::EXPIRY);
 
-/// `None` if the table does not exist.
+/// Opens the table of TTLs; `None` if it does not exist.
 pub(crate) fn open(
     read: &ReadTransaction,
 ) -> Result<Option<ReadOnlyTable<&'static str, Expiry>>, TableError> {
@@ -24,7 +24,7 @@ pub(crate) fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> 
         .transpose()?;
     for row in rows.into_iter().flatten() {
         let (key, expiry) = row?;
-        // The scan of a corrupt tree could be endless.
+        // A repeated key shows a corrupt tree, whose scan might never end.
         if all.insert(key.value().to_owned(), expiry.value()).is_some() {
             return Err(redb::Error::Corrupted("a key has two ttls".into()));
         }

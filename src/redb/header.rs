@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::fs::durable;
 use crate::rows::kind::MAGIC;
 
-/// Bytes of the header that identify the content.
+/// The length of the header: 64 bytes and the two commit slots.
 pub(crate) const HEADER_BYTES: usize = 320;
 
 /// The byte of flags.
@@ -43,10 +43,11 @@ const HAS_ROOT_OFFSET: usize = 1;
 /// The roots of three trees: see [`Commit::roots`].
 const ROOT_OFFSETS: [usize; 3] = [8, 40, 72];
 const TRANSACTION_ID_OFFSET: usize = 104;
-/// The checksum of everything before it.
+/// The slot's checksum, which covers all bytes of the slot before this offset.
 const CHECKSUM_OFFSET: usize = 112;
 
-/// A commit slot whose checksum is valid.
+/// The content of a commit slot. The slot's checksum is verified, except in a commit from
+/// [`Header::fallback`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
     /// The file format version: 2 or 3 are read by this release.
@@ -163,7 +164,7 @@ pub enum HeaderError {
     StalePrimary {
         /// The transaction that the flag names.
         primary: u64,
-        /// The newer one beside it.
+        /// The newer transaction in the other slot.
         secondary: u64,
     },
     /// Nearly all of the file is a hole.
@@ -181,9 +182,9 @@ pub enum HeaderError {
         "it has {length} bytes and should have {expected}, as if a copy of it had been cut short"
     )]
     Truncated {
-        /// Bytes that it has.
+        /// The length of the file.
         length: u64,
-        /// Bytes that it should have by its header.
+        /// The length that the file should have according to its header.
         expected: u64,
     },
 }
@@ -346,18 +347,16 @@ impl Header {
         slots.into_iter().find(|slot| *slot != current)
     }
 
-    /// The places in the file of the [`fallback`](Self::fallback) and of the current commit.
+    /// The byte ranges of two commit slots: that of the [`fallback`](Self::fallback), then that of the
+    /// current commit. Copying the first over the second drops the current commit.
     pub(crate) fn slots_for_rollback(&self) -> Option<[std::ops::Range<usize>; 2]> {
         let earlier = usize::from(self.fallback()? == self.unverified_slot(1));
         Some([earlier, earlier ^ 1].map(|n| SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + SLOT_BYTES))
     }
 
-    /// Fails when the file is shorter than its header says. Without this check redb fails, with a
-    /// message for its own developers. A file of format 3 that was not closed may differ from the
-    /// length in its header, but only by whole pages: the repair finds what is missing.
-    ///
-    /// # Errors
-    /// When bytes are missing at its end.
+    /// Fails when the file is shorter than its header says. redb would fail too, but with a message
+    /// that only its developers understand. A file of format 3 that was not closed may differ from the
+    /// length in its header, but only by whole pages: redb's repair finds out which pages are missing.
     pub(crate) fn check_length(&self) -> Result<(), HeaderError> {
         let length = self.length;
         let version = self.bytes[SLOT_OFFSETS[self.primary()]];
@@ -385,14 +384,15 @@ impl Header {
         }
     }
 
-    /// Whether the layout counts any page. redb opens no file without one.
+    /// Whether the header declares at least one data page. redb refuses a file that has none.
     pub(crate) fn counts_pages(&self) -> bool {
         let [.., full_regions, last_pages] = self.layout_fields();
         full_regions > 0 || last_pages > 0
     }
 
-    /// Fails if the version in a commit slot of format 3 is corrupt. A reader needs only the current
-    /// slot, but redb opens no file unless it knows the version of both.
+    /// In a file of format 3, fails if the version byte of the secondary commit slot is corrupt.
+    /// Aspen's reader needs only the current slot, but redb refuses a file unless it knows the versions
+    /// of both slots.
     pub(crate) fn check_slot_versions(&self) -> Result<(), HeaderError> {
         let other = self.primary() ^ 1;
         let [own_version, other_version] =

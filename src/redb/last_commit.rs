@@ -1,8 +1,10 @@
-//! Tells whether a crash has torn the last commit of a redb file, from the pages that it wrote.
+//! Detects whether a crash has torn the last commit of a redb file, by reading only the pages that this
+//! commit wrote.
 //!
-//! redb syncs a commit before it begins the next, and changes no page of it in place. So a page that
-//! both commits refer to with the same checksum is on the disk, with all pages below it. The two
-//! are walked side by side, a level at a time, and only where they differ.
+//! redb syncs a commit before it begins the next, and never overwrites a page of the previous commit.
+//! So a page that both commits refer to with the same checksum is on the disk, and so are all pages
+//! below it. The trees of the two commits are walked side by side, one level at a time, and only where
+//! they differ.
 
 use std::collections::HashSet;
 
@@ -10,17 +12,19 @@ use super::header::{Commit, Layout};
 use super::page::{PendingPage, ReadAt, ValueKind};
 use super::tree::{Scope, TreeError, Walk};
 
-/// Bounds memory. After a commit that refers to more pages, it is quicker to read the file in order.
+/// The most page references that the comparison keeps, which bounds its memory. If a commit refers to
+/// more pages, it is quicker to read the whole file in order.
 const MAX_REFERENCES: usize = 100_000;
 
 /// What the pages of the last commit show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastCommit {
-    /// redb's recovery will not go back to the commit before because of a crash.
+    /// The commit is not torn, or the commit before it is already overwritten. Either way, redb's
+    /// recovery will not fall back to the earlier commit.
     Whole,
-    /// A page that it wrote fails its checksum.
+    /// A page that the commit wrote fails its checksum.
     Torn,
-    /// It wrote so many pages that only a check of all pages can tell.
+    /// The commit wrote so many pages that only a check of the whole file can tell.
     TooLarge,
 }
 
@@ -38,7 +42,8 @@ pub(crate) fn examine(
     while !new.pending.is_empty() {
         in_new.extend(new.pending.iter().map(reference));
         in_old.extend(old.pending.iter().map(reference));
-        // No page of the new commit lies below a snapshot that it has replaced.
+        // Skip the earlier commit's legacy snapshot, which can be huge. If the new commit has replaced
+        // the snapshot, it shares no page below it.
         old.pending
             .retain(|it| !matches!(it.tree.value_kind, ValueKind::Snapshots));
         for (walk, in_other, is_old) in [(&mut new, &in_old, false), (&mut old, &in_new, true)] {
@@ -48,7 +53,8 @@ pub(crate) fn examine(
                 }
                 if !next.read_and_verify(&mut page, read)? {
                     if is_old {
-                        // A later transaction has reused a page of `earlier`: there is no way back.
+                        // A later transaction has reused a page of `earlier`, so redb cannot fall back
+                        // to that commit.
                         return Ok(LastCommit::Whole);
                     }
                     return Ok(LastCommit::Torn);

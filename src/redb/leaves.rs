@@ -31,15 +31,16 @@ pub(crate) struct Leaves {
     file_bytes: u64,
     /// The layout of the leaves, which is the same for all of them.
     tree: Option<Tree>,
-    /// The depth of the first leaf. `tree` assumes that each page at this depth is a leaf.
+    /// The depth of the first leaf. The walk in the module `tree` takes each page at this depth for a
+    /// leaf.
     depth: Option<u8>,
-    /// The first page of each leaf.
+    /// The first 4 KiB page of each leaf. A leaf can span several such pages.
     first_pages: PageSet,
     /// All other pages of leaves.
     continuation_pages: PageSet,
     /// The sum of [`leaf_hash`] of all leaves.
     sum: u128,
-    /// The leaves in key order.
+    /// A hash of the leaves' offsets, taken in key order.
     order: OrderHash,
     bytes: u64,
     has_oversized: bool,
@@ -53,19 +54,19 @@ pub(crate) struct Leaf<'a> {
 }
 
 impl Leaf<'_> {
-    /// Its offset in the file.
+    /// The leaf's offset in the file.
     #[must_use]
     pub(crate) fn at(&self) -> u64 {
         self.at
     }
 
-    /// How many rows it has.
+    /// How many rows the leaf has.
     #[must_use]
     pub(crate) fn rows(&self) -> usize {
         page::count(self.page)
     }
 
-    /// The `n`-th key and its value; none where the page is corrupt.
+    /// The `n`-th key and its value; `None` if the page is malformed there.
     #[must_use]
     pub(crate) fn row(&self, n: usize) -> Option<(&[u8], &[u8])> {
         let key = page::key(self.page, self.tree, n)?;

@@ -6,15 +6,16 @@
 //! more pages of a tree than the file has. This module enforces the other bounds, for the state
 //! machine and for the Raft log:
 //!
-//! | what a file could do | what prevents it |
-//! |---|---|
-//! | claim a size of gigabytes in its header; make redb read the whole file again for each of thousands of tables | before redb reads anything, this module checks the header, the list of tables, the first page of each table, and redb's own trees |
-//! | refer to a page of gigabytes, for which redb allocates the memory before it reads | every branch page is checked when redb reads it |
-//! | make redb panic | the panic becomes an error |
+//! - A file could claim a size of gigabytes in its header, or make redb read the whole file again for
+//!   each of thousands of tables. So before redb reads anything, this module checks the header, the
+//!   list of tables, the first page of each table, and redb's own trees.
+//! - A branch could refer to a page of gigabytes, for which redb allocates the memory before it reads.
+//!   So every branch page is checked when redb reads it.
+//! - A file could make redb panic. The panic becomes an error.
 //!
-//! So a malformed file causes an error, with little use of memory and stack. Opening a file that
-//! was closed reads only a few pages. redb repairs a file that was not closed, and then also
-//! verifies the checksums of the rows. In a file that was closed, these checksums are not verified.
+//! So a malformed file causes an error, with little use of memory and stack. Opening a file that was
+//! closed cleanly reads only a few pages, and does not verify the page checksums of the rows. If the
+//! file was not closed, redb repairs it, and verifies all page checksums as it does so.
 
 use std::io;
 use std::mem::ManuallyDrop;

@@ -1,9 +1,13 @@
-//! Finds the leaves whose parent is lost, by looking at every page of the file.
+//! Finds orphaned leaves, whose parent page is lost, by looking at every page of the file.
 //!
-//! redb never changes a page, so the file also has former versions of these leaves, and only the
-//! parent told them apart. So a row of a leaf is saved only if each leaf that overlaps it has the
-//! same row. One of those is the current one, unless that is corrupt too, or no key of the former
-//! leaf's range is left. A row that was written shortly before the corruption is disputed, and left out.
+//! redb is copy-on-write, so the file also holds outdated versions of these leaves, and only the parent
+//! told which version is current. A row is therefore saved only if it is *undisputed*: every leaf whose
+//! key range overlaps that of the row's leaf has the same row. A row that was written shortly before
+//! the corruption differs between the versions, and is left out.
+//!
+//! The current leaf is normally among the overlapping ones, so an undisputed row is current. An
+//! outdated row can still be saved if the current leaf is corrupt too, or if all keys in the old leaf's
+//! range were deleted.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,7 +27,8 @@ const TEXTS: Tree = Tree {
     value_kind: ValueKind::Rows,
 };
 
-/// The keys between two others, without these. `None` is an end of the table.
+/// The range of keys strictly between `after` and `before`. `None` stands for the start or the end of
+/// the table.
 #[derive(Default)]
 pub(crate) struct Gap {
     pub(crate) after: Option<Vec<u8>>,
@@ -56,7 +61,7 @@ impl Row {
     }
 }
 
-/// A redb file, of which not even the header need be intact.
+/// A redb file as a plain sequence of pages. Not even its header needs to be intact.
 pub(crate) struct Pages<'a> {
     /// Reads at a byte offset.
     pub(crate) read: &'a dyn Fn(u64, &mut [u8]) -> io::Result<()>,
@@ -64,8 +69,8 @@ pub(crate) struct Pages<'a> {
 }
 
 impl Pages<'_> {
-    /// Hands each row in the `gaps` on which the leaves agree to `sink`, until it ends the scan.
-    /// Returns whether there was one.
+    /// Passes each undisputed row within `gaps` to `sink`, until `sink` breaks. Returns whether any row
+    /// was passed.
     pub(crate) fn save_undisputed_rows(&self, gaps: &[&Gap], sink: BytesSink<'_, ()>) -> bool {
         let mut leaves = Vec::new();
         let mut leaves_with_row = HashMap::<u128, usize>::new();
@@ -95,7 +100,7 @@ impl Pages<'_> {
         for leaf in &leaves {
             let begun = firsts.partition_point(|first| **first <= leaf.last);
             let ended = lasts.partition_point(|last| **last < leaf.first);
-            // This counts the leaf itself.
+            // The number of leaves whose key range overlaps this leaf's, including this leaf.
             let overlapping = begun - ended;
             for row in self.read_rows(leaf.at).unwrap_or_default() {
                 if leaves_with_row.get(&row.hash()) != Some(&overlapping) {
@@ -111,8 +116,10 @@ impl Pages<'_> {
         has_saved
     }
 
-    /// The rows of the page at the offset `at`, if it is a leaf with ordered keys and text values. A
-    /// leaf does not name its table, but those of all other tables have a zero byte in a value.
+    /// The rows of the page at the offset `at`, if it looks like a leaf of the table of pairs: ordered
+    /// keys and text values. A leaf does not name its table, but the leaves of all other tables have a
+    /// zero byte in a value. So any leaf with a zero byte in a value is ignored, even if it does hold
+    /// pairs.
     fn read_rows(&self, at: u64) -> Option<Vec<Row>> {
         let mut bytes = vec![0; usize::try_from(PAGE_BYTES).ok()?];
         (self.read)(at, &mut bytes).ok()?;

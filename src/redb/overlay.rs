@@ -30,15 +30,15 @@ const PAGE: u64 = 4096;
 /// One page in memory.
 type PageBytes = [u8; 4096];
 
-/// Most bytes that recovery may keep in memory. Recovery writes the header and
-/// the allocator's bitmaps, under 1/2,000 of the file: 64 MiB would be enough
-/// for more than 100 GB. Beyond the limit, an error is better than running out of memory.
+/// The most bytes that redb may write to the overlay. Its recovery writes the header and the
+/// allocator's bitmaps, less than 1/2,000 of the file, so 64 MiB is enough for more than 100 GB. Beyond
+/// the limit, an error is better than running out of memory.
 const MAX_WRITTEN_BYTES: u64 = 64 << 20;
 
 /// Bytes that the kernel is asked to read ahead at a time.
 const READ_AHEAD_BYTES: u64 = 4 << 20;
 
-/// A cheap handle to the overlay; clones share it.
+/// A read-only file with redb's writes laid over it in memory. Clones are cheap, and share one overlay.
 #[derive(Clone, Debug)]
 pub struct ReadOnlyOverlay(Arc<SharedOverlay>);
 
@@ -53,6 +53,7 @@ struct SharedOverlay {
     written: RwLock<WrittenPages>,
 }
 
+/// The changes that redb believes it has made to the file.
 #[derive(Debug)]
 struct WrittenPages {
     /// The length that redb sees.

@@ -106,7 +106,7 @@ impl PendingPage {
     }
 }
 
-/// Pages of a file: a bit for each.
+/// A set of the 4 KiB pages of a file, as a bitmap.
 pub(crate) struct PageSet(Vec<u64>);
 
 impl PageSet {
@@ -151,7 +151,8 @@ pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
     page.get(..checksummed_bytes(page, tree)?)
 }
 
-/// The length of [`checksummed_part`]. `page` may end after its offsets.
+/// The length of [`checksummed_part`]. `page` need only hold the page's header and its arrays of
+/// offsets.
 pub(super) fn checksummed_bytes(page: &[u8], tree: Tree) -> Option<usize> {
     match (*page.first()?, count(page)) {
         (LEAF, rows @ 1..) => values_end(page, tree, rows),
@@ -170,7 +171,8 @@ fn separators_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
     }
 }
 
-/// The `n`-th key of a branch. No key of child `n` is greater, and all of the next child are.
+/// The `n`-th key of a branch. The keys below child `n` are at most this key, and the keys below child
+/// `n + 1` are greater.
 pub(super) fn separator(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
     page.get(separators_end(page, tree, n)?..separators_end(page, tree, n + 1)?)
 }

@@ -1,4 +1,5 @@
-//! Reads a redb file that is in use with every page checked. redb itself checks none when it reads.
+//! Reads a redb database that this process has open, and verifies the checksum of every page that is
+//! read. redb's own reads verify no checksums.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,14 +14,18 @@ use super::tree::TreeError;
 
 /// The latest commit, whose pages redb does not reuse while this value lives.
 pub(crate) struct PinnedCommit {
+    /// The open read transaction is what keeps redb from reusing the pages.
     pub(crate) read: ReadTransaction,
     header: Header,
     pages: ReadPage,
 }
 
 impl PinnedCommit {
-    /// No transaction may commit during this call, and the last commit must be durable: only then
-    /// does the header in the file describe what redb reads. `length` is that of the file.
+    /// Pins the latest commit of `database`. `pages` reads the database's file, and `length` is the
+    /// file's length.
+    ///
+    /// No transaction may commit during this call, and the last commit must be durable: only then does
+    /// the header in the file describe the commit that redb reads.
     pub(crate) fn new(
         database: &Database,
         pages: ReadPage,
@@ -57,8 +62,8 @@ impl PinnedCommit {
         scanned.map(drop).map_err(unreadable)
     }
 
-    /// Checks the pages of all tables but a legacy node's snapshots, which nothing reads. Calls
-    /// `step` for each row, and ends if that returns true.
+    /// Verifies the pages of all tables except the legacy snapshots, which a node never reads. Calls
+    /// `step` for each row, and skips the rest of the current table if `step` returns true.
     pub(crate) fn verify(&self, step: &dyn Fn() -> bool) -> Result<(), redb::Error> {
         let mut sink = |_: &[u8], _: &[u8]| {
             if step() {

@@ -1,8 +1,8 @@
 //! Reads the tables of a redb file of either format, through [`cursor`].
 //!
-//! redb itself does not read them. It first recovers a file that was not closed, and for that it
-//! reads all pages twice in key order, each in one piece. A legacy snapshot is one page of up to
-//! 4 GiB.
+//! The redb library is not used for this. It would first recover a file that was not closed, and for
+//! that it reads all pages twice in key order, and holds each whole page in memory. A legacy snapshot
+//! is a single page of up to 4 GiB.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,20 +28,20 @@ const ALL: Direction<'static> = Direction::From(b"");
 /// Which entries a scan visits.
 #[derive(Clone, Copy)]
 pub(crate) enum EntryScan {
-    /// Those from this index on, in order.
+    /// The entries from this index on, in order.
     From(u64),
-    /// All, the last one first.
+    /// All entries, the last one first.
     Backwards,
 }
 
-/// One table of a redb file.
+/// The name and the row count of one table of a redb file.
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) name: String,
     pub(crate) rows: u64,
 }
 
-/// The tables of the current commit, by name.
+/// Reads the tables of one commit of a redb file. It maps each table's name to its cursor.
 pub(crate) struct RedbReader(BTreeMap<String, CheckedTable>);
 
 impl fmt::Debug for RedbReader {
@@ -64,7 +64,8 @@ impl RedbReader {
         tables.map_err(|error| RedbError::Tree(error).in_file(path))
     }
 
-    /// A reader whose reads never rest, read ahead, or end with a stop: clients wait for them.
+    /// Opens a reader that bypasses the overlay, for reads that clients wait for. Its reads are not
+    /// throttled, do not read ahead, and ignore the stop flag.
     pub(crate) fn direct(
         path: &Path,
         file: &File,
@@ -110,7 +111,7 @@ impl RedbReader {
         self.0.get(table)?.first_gap(first.as_bytes())
     }
 
-    /// Reads around corrupt pages.
+    /// Passes the readable pairs of `table` to `sink`, skips corrupt pages, and returns what was lost.
     pub(crate) fn salvage(&self, table: &str, sink: RowSink<'_>) -> Result<Loss, RedbError> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut take = |key: &[u8], value: &[u8]| match sink(&text(key), &text(value)) {

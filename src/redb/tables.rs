@@ -4,8 +4,8 @@
 pub(crate) const KV: &str = "sm_kv";
 /// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it: `&str` to `&[u8]`.
 pub(crate) const META: &str = "sm_meta";
-/// Snapshots: `&str` to `&[u8]`. Derived data, and wrong in every legacy file
-/// (the recorded log id is shifted by one byte), so nothing reads it.
+/// Legacy snapshots: `&str` to `&[u8]`. They are derived data, and wrong in every file that a legacy
+/// node wrote (the recorded log ID is shifted by one byte), so Aspen never uses a source's snapshot.
 pub const SNAPSHOTS: &str = "snapshots";
 /// In the log's own file: the entries, as [`entry`](crate::model::entry) encodes them: `u64` to `&[u8]`.
 /// Legacy nodes created this table in the state machine too, always empty.
@@ -20,7 +20,8 @@ pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
 /// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
 /// rebuilt whenever the rows are copied to a new file.
 pub(crate) const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
-/// The keys with a ttl: `&str` to [`Expiry`](crate::model::expiry::Expiry). Made with the first such key.
+/// The keys with a TTL: `&str` to [`Expiry`](crate::model::expiry::Expiry). Created when the first key
+/// gets a TTL.
 pub(crate) const EXPIRY: &str = crate::model::expiry::TABLE;
 
 /// What a redb file holds.
@@ -49,7 +50,8 @@ impl FileRole {
         }
     }
 
-    /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
+    /// Whether a source may have rows in `table`. That is the case if a copy loses nothing: the table
+    /// is copied, or its rows are derived from a copied table.
     pub(crate) fn may_have_rows(self, table: &str) -> bool {
         let optional = match self {
             Self::StateMachine => [IDEMPOTENCY, IDEMPOTENCY_KEYS, EXPIRY].as_slice(),

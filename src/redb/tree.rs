@@ -36,7 +36,7 @@ pub(crate) const MAX_DEPTH: u8 = 128;
 /// SQLite cannot store such a row, so no node accepts it.
 pub(crate) const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
-/// Maximum number of tables in a file that Aspen made. Aspen uses seven table names in all.
+/// Maximum number of tables in a file that Aspen made. Aspen uses eight table names in all.
 const MAX_TABLES: usize = 16;
 /// The table in which redb keeps savepoints. Each savepoint refers to further trees.
 const SAVEPOINTS: &[u8] = b"persistent_savepoints";
@@ -155,7 +155,7 @@ pub(crate) fn walk_all(
     };
     match header.fallback() {
         None => Err(TreeError::Checksum(page)),
-        // redb itself finds out whether that commit is whole.
+        // redb itself finds out whether the earlier commit is intact.
         Some(earlier) => walk(&earlier).map(drop),
     }
 }
@@ -238,11 +238,14 @@ fn walk_trees(
     Ok(walk.corrupt)
 }
 
+/// The state of a walk over the trees of one commit.
 pub(super) struct Walk<'a> {
     layout: Layout,
-    /// The pages that something refers to.
+    /// The pages that have been queued so far. A second reference to one of them is an error.
     seen: PageSet,
+    /// The stack of pages that are still to be visited.
     pub(super) pending: Vec<PendingPage>,
+    /// Collects the leaves of the one table whose leaves are read later, in file order.
     deferred: Option<&'a mut Leaves>,
     /// Whether the file must be one that Aspen made: [`Scope::OwnTables`].
     must_be_own: bool,
@@ -305,7 +308,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// `root` is a page number, its checksum, and a length that nothing here needs.
+    /// Queues the root page of a tree. `root` holds the page number, the checksum, and a row count that
+    /// is not needed here.
     fn push_root(&mut self, root: &[u8; ROOT_BYTES], tree: Tree) -> Result<(), TreeError> {
         let number = read_u64(root, 0).unwrap_or_default();
         self.push(number, read_checksum(root, 8).unwrap_or_default(), 1, tree)
@@ -443,7 +447,8 @@ impl<'a> Walk<'a> {
 /// The tree of a table: `None` if the definition is invalid, `Some(None)` if the table is empty.
 #[allow(clippy::option_option)]
 pub(super) fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>> {
-    // Type, number of rows, whether there is a root, the root, and the widths.
+    // The fields: kind of table, number of rows, whether there is a root, the root, and the widths of
+    // keys and values.
     let (kind, rest) = definition.split_first()?;
     let (has_root, rest) = rest.get(8..)?.split_first()?;
     let (root, rest) = rest.split_first_chunk::<ROOT_BYTES>()?;
@@ -469,7 +474,8 @@ pub(super) fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTE
     Some((*has_root != 0).then_some((root, tree)))
 }
 
-/// The names of the key's and the value's type; `None` unless it defines an ordinary table.
+/// redb's names for the key type and the value type of a table; `None` unless `definition` describes an
+/// ordinary table.
 pub(super) fn types_of_table(definition: &[u8]) -> Option<[String; 2]> {
     // After the widths: two alignments, the length of the first type, and both types. Each type is
     // a byte for its origin, and its name.

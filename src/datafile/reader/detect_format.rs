@@ -35,7 +35,8 @@ impl Identity {
         self.version == Some(2)
     }
 
-    /// Whether a node on redb would rely on the allocator's state that the file holds.
+    /// Whether the redb backend would use the file's stored allocator state as it is. Recovery rebuilds
+    /// that state, and a file of format 2 is copied before a node uses it.
     pub(crate) fn has_trusted_allocator(&self) -> bool {
         self.version == Some(3) && !self.recovers
     }

@@ -1,10 +1,10 @@
-//! Reading a source that is larger than memory in the order of the file.
+//! Reads a source that is larger than memory in file order instead of key order.
 //!
-//! Reading in key order makes redb and SQLite access the file at random. That is fast while the
-//! kernel caches the file, and otherwise many times slower than a sequential read. So the rows of a
-//! larger file are read in file order and sorted in an unnamed file. redb's rows are verified as
-//! they are read. SQLite's rows are read in table order, after SQLite's own check. Once sorted,
-//! they must have the same order as in the index.
+//! Reading in key order makes redb and SQLite access the file at random. That is fast while the kernel
+//! caches the file, and otherwise many times slower than a sequential read. So the rows of a larger
+//! file are read in file order and sorted in an unnamed temporary file. redb's leaves are verified as
+//! they are read. SQLite's rows are read in table order, after SQLite's own check; once sorted, they
+//! must be in the same order as in SQLite's index.
 //!
 //! Sorting is only an optimization. If it fails (corruption, no space, or rows that the backend reads
 //! differently), the backend reads the source in key order. That takes longer, but the backend can
@@ -75,16 +75,15 @@ impl Source {
 
     fn set_sorting(&mut self, sorting: Sorting) {
         if let Some(overlay) = &self.overlay {
-            // Once the rows are sorted, only single keys are looked up.
+            // Reading children ahead helps only a scan. Once the rows are sorted, the source serves
+            // only lookups of single keys.
             overlay.read_children_ahead(!matches!(sorting, Sorting::Done(_)));
         }
         self.sorting = sorting;
     }
 
-    /// Calls `give_up_sorting` if `error` is about the sorting.
-    ///
-    /// # Errors
-    /// Any other error.
+    /// Gives up sorting if `error` says that the rows cannot be sorted, so that the caller can retry in
+    /// key order. Returns any other error unchanged.
     pub(crate) fn fall_back_to_backend(&mut self, error: SourceError) -> Result<(), SourceError> {
         match error {
             SourceError::Unsortable { source, .. } => {

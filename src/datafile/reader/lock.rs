@@ -15,7 +15,8 @@ use crate::sqlite::read::hot_journal;
 /// read and to write.
 const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 
-/// Takes a shared lock until `file` is closed. A legacy node needs an exclusive one.
+/// Takes a shared lock until `file` is closed. This keeps out a legacy node, which needs an exclusive
+/// lock.
 ///
 /// # Errors
 /// When another process holds an exclusive lock on the source, or the lock cannot be taken.
@@ -29,9 +30,9 @@ pub(crate) fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     }
 }
 
-/// Locks the database until `file` is closed. Fails if another program holds a SQLite lock on it,
-/// or if a companion is not a plain file. Also fails if there is a hot rollback journal: SQLite
-/// would have to change the database before it could read it.
+/// Locks a SQLite database until `file` is closed. Fails if another program holds a SQLite lock on it,
+/// or if a companion file (such as the write-ahead log) is not a plain file. Also fails if there is a
+/// hot rollback journal: SQLite would have to change the database before it could read it.
 pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
     let read = SourceError::read(path);
     if !lock_as_reader(file).map_err(read)? {

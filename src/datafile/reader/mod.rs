@@ -1,5 +1,23 @@
-//! Reads the files that data is copied from, and never changes them: redb of
-//! format 2 or 3, or SQLite.
+//! Reads a *source*: a file that data is copied from. It is a state machine (redb format 2 or 3, or
+//! SQLite) or a Raft log (redb).
+//!
+//! The usual sequence is to lock the file ([`LockedSource`]), open it ([`Source`]), run the integrity
+//! check, and then scan its rows. A redb file is read by Aspen's own parser, which verifies the
+//! checksum of each page as it reads it. So a caller that cannot wait for the whole check may also read
+//! a redb file without it.
+//!
+//! - `detect_format`: identifies the backend and the format from the file's first bytes.
+//! - `lock`: keeps other programs from writing to the source.
+//! - `unknown_tables`: refuses a redb file with missing tables, or with data that a copy would lose.
+//! - `raft_log`, `idempotency`: read log entries, and the records of idempotent writes.
+//! - `stream`: sends all rows to the writer of a copy.
+//! - `disk_order`: reads a source that is larger than memory in file order, and sorts its rows.
+//! - `page_by_page`: serves reads from a redb source that has had no integrity check.
+//! - `peek`: opens a file without a lock, even while a node uses it.
+//! - `salvage`: reads what is left of a corrupt state machine.
+//!
+//! Invariant: a source is never changed. It is opened read-only, and what redb's own check writes stays
+//! in a [`ReadOnlyOverlay`].
 
 mod detect_format;
 mod disk_order;
@@ -70,7 +88,7 @@ impl LockedSource {
     pub(crate) fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let file = open_file(path)?;
         lock_shared(path, &file)?;
-        // Identify it only under the lock: another process may have written to it until then.
+        // Identify the file only under the lock: until then, another process may have written to it.
         let mut identity = identity_of(path, &file)?;
         if identity.kind == FileKind::Sqlite {
             lock_sqlite(path, &file)?;
@@ -103,12 +121,12 @@ impl LockedSource {
         })
     }
 
-    /// Chooses the commit of a redb source that is read.
+    /// Chooses which commit of a redb source will be read.
     pub(crate) fn at(self, commit: CommitChoice) -> Self {
         Self { commit, ..self }
     }
 
-    /// `None` for SQLite.
+    /// The B-trees of a redb source, for checks; `None` for SQLite.
     fn trees(&self) -> Option<Trees<'_>> {
         Some(Trees {
             path: &self.path,
@@ -125,7 +143,7 @@ impl LockedSource {
         self.overlay.clone()
     }
 
-    /// What the source is.
+    /// The source's backend, format and fingerprint.
     #[must_use]
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
@@ -137,10 +155,11 @@ impl LockedSource {
         &self.file
     }
 
-    /// Opens the reader. Of an intact redb file, closed or not, it reads only the list of tables.
+    /// Opens the source with the reader of its backend. For an intact redb file, whether or not it was
+    /// closed cleanly, this reads only the list of tables.
     ///
     /// # Errors
-    /// When it cannot be read, is corrupt, is no file of Aspen, or a stop was requested.
+    /// When the file cannot be read, is corrupt or is not one of Aspen's, or a stop was requested.
     pub(crate) fn open(self) -> Result<Source, SourceError> {
         let opened = match self.trees() {
             None => SqliteReader::open(&self.path).map(Reader::Sqlite)?,
@@ -167,7 +186,8 @@ impl LockedSource {
     }
 }
 
-/// An open source, locked against other processes until dropped.
+/// An open source. It stays locked against writers until it is dropped, unless it was opened with
+/// `peek`, which takes no lock.
 #[derive(Debug)]
 pub struct Source {
     path: PathBuf,
@@ -178,7 +198,7 @@ pub struct Source {
     commit: CommitChoice,
     rebuilt_bookkeeping: bool,
     sorting: Sorting,
-    /// Keeps the lock. It is dropped last.
+    /// Holds the lock. This field comes last, so that the lock is released after the reader is closed.
     file: File,
 }
 
@@ -192,13 +212,13 @@ impl Source {
         LockedSource::lock(path, stop)?.open()
     }
 
-    /// The path it was opened by.
+    /// The path that the source was opened by.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What it is.
+    /// The source's backend, format and fingerprint.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -225,14 +245,14 @@ impl Source {
             .is_some_and(|overlay| overlay.largest_read() >= limit)
     }
 
-    /// Whether the integrity check had to rebuild the allocator's bookkeeping in memory: the rows
-    /// are verified, but the file has a defect.
+    /// Whether the integrity check had to rebuild the state of redb's page allocator in memory. The
+    /// rows are verified even then, but the file has a defect.
     #[must_use]
     pub(crate) fn rebuilt_bookkeeping(&self) -> bool {
         self.rebuilt_bookkeeping
     }
 
-    /// `None` for SQLite.
+    /// The B-trees of a redb source, for checks; `None` for SQLite.
     fn trees(&self) -> Option<Trees<'_>> {
         Some(Trees {
             path: &self.path,
@@ -242,7 +262,7 @@ impl Source {
         })
     }
 
-    /// The commit of a redb source that is read.
+    /// Which commit of a redb source is being read.
     pub(crate) fn commit(&self) -> CommitChoice {
         self.commit
     }
@@ -255,9 +275,9 @@ impl Source {
         unless_stopped(&self.stop, error)
     }
 
-    /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
-    /// holds no data that a copy would leave behind. Of a SQLite file, it checks the
-    /// structure and the running checksum, and ignores `role`. Also sorts the rows, if `set_sort_dir` asked
+    /// Checks the whole source. For redb, verifies every page checksum, that the file has the tables of
+    /// `role`, and that it holds no data that a copy would leave behind. For SQLite, verifies the
+    /// structure and the row checksum, and ignores `role`. Also sorts the rows, if `set_sort_dir` asked
     /// for that.
     ///
     /// # Errors
@@ -266,8 +286,9 @@ impl Source {
         self.check(role, LeafCheck::Always)
     }
 
-    /// Like [`check_integrity`](Self::check_integrity) for a state machine, but may leave the pairs of a
-    /// redb file to the [`scan`](Self::scan). The source is intact only if that succeeds, too.
+    /// Like [`check_integrity`](Self::check_integrity) for a state machine, but may skip the leaves
+    /// that hold a redb file's pairs, because [`scan`](Self::scan) verifies them anyway. The source is
+    /// known to be intact only once that scan has succeeded, too.
     pub(crate) fn check_before_scan(&mut self) -> Result<(), SourceError> {
         self.check(FileRole::StateMachine, LeafCheck::UnlessCached)
     }
@@ -292,8 +313,12 @@ impl Source {
         }
     }
 
-    /// Fails if the file has a checksum that does not fit these `pairs` and its other rows. Returns
-    /// whether it has one. A backup's summary is compared instead, since it tells more.
+    /// Fails if the stored row checksum does not match the file's rows. `pairs` is the sum of the
+    /// pairs, which the caller has scanned; the other rows are read here.
+    ///
+    /// Returns whether the comparison was made. It is skipped if the file has no row checksum that
+    /// covers all rows. It is also skipped for a backup, which is compared with its more detailed
+    /// summary instead.
     pub(crate) fn require_checksum(&self, mut pairs: RowSum) -> Result<bool, SourceError> {
         let metadata = self.metadata()?;
         if metadata.backup.is_some() || metadata.checksum().coverage == Coverage::Changes {
@@ -305,20 +330,22 @@ impl Source {
         })?;
         let compared = metadata.require_checksum(&self.path, pairs);
         if compared.is_err() {
-            // Rows of two moments do not add up, either.
+            // A write by another program during the scan would also cause a mismatch. Report that as a
+            // changed file, not as corruption.
             self.require_unchanged()?;
         }
         compared.map(|()| true)
     }
 
     fn check_redb(&mut self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
-        // Sorting verifies every checksum, too.
+        // A successful sort has verified every page checksum, too.
         if !self.sort()
             && let Some(trees) = self.trees()
         {
-            // redb would hold a snapshot in memory.
+            // Skip redb's check of the allocator if there is a legacy snapshot: redb would load all of
+            // it into memory.
             if self.identity.has_trusted_allocator() && self.rows_of(tables::SNAPSHOTS)? == 0 {
-                // redb must not see a page that is not verified.
+                // Verify all leaves, whatever `leaf_check` says: redb must not read an unverified page.
                 trees.verify(role, LeafCheck::Always)?;
                 self.rebuilt_bookkeeping = !trees.check_allocator()?;
             } else {
@@ -332,7 +359,7 @@ impl Source {
     /// stops programs that write to the file itself, but not those that write to a write-ahead log.
     ///
     /// # Errors
-    /// When it has changed, or cannot be inspected.
+    /// When the file has changed, or cannot be inspected.
     pub(crate) fn require_unchanged(&self) -> Result<(), SourceError> {
         if self.identity.kind != FileKind::Sqlite {
             return Ok(());
@@ -348,7 +375,7 @@ impl Source {
     /// How many pairs the state machine holds.
     ///
     /// # Errors
-    /// When they cannot be counted.
+    /// When the pairs cannot be counted.
     pub fn rows(&self) -> Result<u64, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.rows()?),
@@ -359,14 +386,15 @@ impl Source {
     /// The metadata, byte for byte; the known records must decode.
     ///
     /// # Errors
-    /// When it cannot be read or a record is corrupt.
+    /// When the metadata cannot be read or a record is corrupt.
     pub fn metadata(&self) -> Result<Metadata, SourceError> {
         let mut metadata = self.metadata_without_ttls()?;
         metadata.expiries = self.expiries()?;
         Ok(metadata)
     }
 
-    /// Like [`metadata`](Self::metadata), in a time that does not depend on the number of keys.
+    /// Like [`metadata`](Self::metadata), but without the TTLs, so that the time does not depend on the
+    /// number of keys.
     pub(crate) fn metadata_without_ttls(&self) -> Result<Metadata, SourceError> {
         let records = match &self.reader {
             Reader::Sqlite(reader) => reader.meta()?,
@@ -394,7 +422,8 @@ impl Source {
         }
     }
 
-    /// Hands every row to `sink`, in key order, until it returns [`StopScan`].
+    /// Passes every pair to `sink`, in key order, until `sink` returns
+    /// [`StopScan`](crate::rows::sink::StopScan).
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
         match (&self.sorting, &self.reader) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
@@ -409,7 +438,7 @@ impl Source {
     /// The value of one key.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// When the source cannot be read.
     pub fn get(&self, key: &str) -> Result<Option<String>, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.get(key)?),
@@ -420,9 +449,6 @@ impl Source {
     }
 
     /// The newest migration record in a SQLite source; `None` if it has none, and for redb.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     pub(crate) fn newest_record(&self) -> Result<Option<String>, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.newest_record()?),

@@ -13,11 +13,13 @@ use crate::rows::read_error::SourceError;
 use crate::rows::sink::RowSink;
 
 impl LockedSource {
-    /// Opens a redb file that fits `role`. Whatever is then read from it can be trusted.
+    /// Opens a redb file that has the tables of `role`, without the integrity check. Each later read
+    /// verifies its pages, so whatever it returns can be trusted.
     ///
-    /// A crash may have torn the last commit, and redb would go back to the one before. That must be
-    /// known before a state machine is served. Of a Raft log, the caller reads at once all that it
-    /// needs.
+    /// A crash may have torn the last commit, in which case redb would fall back to the commit before.
+    /// For a state machine this is checked here, because it must be known before clients are served. A
+    /// Raft log needs no such check: the caller reads all the entries that it needs right away, and
+    /// those reads fail on a torn page.
     pub(crate) fn open_page_by_page(self, role: FileRole) -> Result<Source, SourceError> {
         let mut source = self.open()?;
         if let Some(trees) = source.trees() {
@@ -36,7 +38,8 @@ impl LockedSource {
     }
 }
 
-/// The pairs of a redb state machine, for many threads at once. It keeps the source's lock.
+/// Reads the pairs of a redb state machine from many threads at once. It holds a duplicate of the
+/// source's descriptor, which keeps the source's lock alive.
 #[derive(Debug)]
 pub(crate) struct CheckedPairs {
     pub(crate) path: PathBuf,
@@ -61,7 +64,8 @@ impl CheckedPairs {
         Ok(pairs)
     }
 
-    /// Whether the file now holds another database.
+    /// Whether another program has replaced the file's content since it was opened, judging by the
+    /// header.
     pub(crate) fn is_overwritten(&self) -> bool {
         Header::read(&self.file).is_ok_and(|header| header.fingerprint() != self.fingerprint)
     }
@@ -71,7 +75,7 @@ impl CheckedPairs {
         value.map_err(|error| error.in_file(&self.path))
     }
 
-    /// Hands the pairs from `first` on to `sink`, in key order, until it returns an error.
+    /// Passes the pairs from the key `first` on to `sink`, in key order, until `sink` returns an error.
     pub(crate) fn scan(&self, first: &str, sink: RowSink<'_>) -> Result<(), SourceError> {
         match self.tables.scan_from(tables::KV, first, sink) {
             Ok(()) | Err(RedbError::Stopped) => Ok(()),
@@ -79,8 +83,9 @@ impl CheckedPairs {
         }
     }
 
-    /// Adds the corrupt range to the `error` of a scan from `first`. It names no key without `prefix`,
-    /// because the client may have no right to see that.
+    /// Adds the range of unreadable keys to the `error` of a scan that began at `first`. A bound of the
+    /// range is named only if it begins with `prefix`, because the client may not be allowed to see
+    /// other keys.
     pub(crate) fn locate(&self, error: SourceError, first: &str, prefix: &str) -> SourceError {
         let SourceError::Corrupt { path, mut source } = error else {
             return error;
@@ -100,6 +105,7 @@ impl CheckedPairs {
     }
 }
 
+/// The bounds of a range of unreadable keys, already formatted for the message.
 #[derive(Debug, thiserror::Error)]
 #[error("the keys after {after} and before {before} cannot be read")]
 struct CorruptRange {
@@ -108,7 +114,8 @@ struct CorruptRange {
 }
 
 impl SourceError {
-    /// What [`CheckedPairs::locate`] has added.
+    /// The description of the unreadable keys that [`CheckedPairs::locate`] has added to this error, if
+    /// any.
     pub(crate) fn corrupt_range(&self) -> Option<String> {
         let Self::Corrupt { source, .. } = self else {
             return None;

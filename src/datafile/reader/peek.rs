@@ -1,4 +1,4 @@
-//! Reads a few records of a file without locking it, even while another process has it open.
+//! Opens a file without locking it, so that it can be read even while another process has it open.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,14 +12,16 @@ use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
-/// The table of a legacy node's `metadata.redb`: from the node's id to a record.
+/// The table in a legacy node's `metadata.redb` that maps a node ID to a record about that node.
 const NODE_METADATA: &str = "node_metadata";
 
 impl Source {
-    /// Opens `path`, which must fit `role`. Each redb page is checked as it is read. If another
-    /// process writes to the file meanwhile, a read may fail as if the file were corrupt.
+    /// Opens `path` without a lock. A redb file must have the tables of `role`, and each of its pages
+    /// is verified as it is read. If another process writes to the file meanwhile, a read may fail as
+    /// if the file were corrupt.
     ///
-    /// If the last commit is torn, this reads the one before, as redb would: see [`Self::commit`].
+    /// If the last commit is torn, this reads the commit before it, as redb would. [`Self::commit`]
+    /// tells which commit was chosen.
     pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
         Self::peek_until(path, role, Arc::default())
     }
@@ -54,8 +56,9 @@ impl Source {
     }
 }
 
-/// The ids under which a legacy node has run, by its `metadata.redb`: the latest one first. None if
-/// the file is missing or unreadable, because the membership then still guards the id.
+/// The node IDs under which a legacy node has run, according to its `metadata.redb`, the latest first.
+/// The list is empty if the file is missing or unreadable. That is no error, because the node ID is
+/// still checked against the membership.
 pub(crate) fn legacy_node_ids(metadata: &Path) -> Vec<u64> {
     let mut found = Vec::new();
     if let Ok(source) = Source::unlocked(metadata, Arc::default())

@@ -15,7 +15,7 @@ impl Source {
         self.rows_of(tables::RAFT_LOG)
     }
 
-    /// Hands entries to `sink`, until it returns [`StopScan`](super::StopScan).
+    /// Passes entries to `sink`, until `sink` returns [`StopScan`](crate::rows::sink::StopScan).
     pub(crate) fn scan_entries(
         &self,
         which: EntryScan,

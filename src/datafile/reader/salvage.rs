@@ -1,4 +1,5 @@
-//! Reads what is left of a corrupt state machine. Each key is saved, or lies in a range that is named.
+//! Reads what is left of a corrupt state machine. Each key is either saved, or lies in a range that is
+//! reported as lost.
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -21,14 +22,15 @@ use crate::rows::sink::StopScan;
 use crate::sqlite::pages::PageFile;
 use crate::sqlite::{OpenError, salvage};
 
-/// Hands every readable pair of the state machine `path` to `sink`, in any order. `opened` is the result
-/// of opening it, which corruption may have prevented.
+/// Passes every readable pair of the state machine at `path` to `sink`, in any order. `opened` is the
+/// result of opening the file. If corruption made that fail, the rows are searched for in the raw
+/// pages.
 pub(crate) fn salvage(
     path: &Path,
     opened: Result<Source, SourceError>,
     sink: SalvagedSink<'_>,
 ) -> Result<Salvaged, SourceError> {
-    // An open source keeps its lock.
+    // Keep an open source until the end, so that its lock, if it has one, stays in place.
     let (_source, failure) = match opened {
         Ok(source) => {
             if let Reader::Redb(reader) = &source.reader {
@@ -74,7 +76,8 @@ pub fn fuzz_salvage(database: &File, wal: &File) {
     }
 }
 
-/// For a redb file that has lost its header, its end or its list of tables. `None` if it has no row.
+/// Salvages a redb file that has lost its header, its end or its list of tables, by searching all pages
+/// for leaves. Returns `None` if no row was found.
 fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> {
     let pages = orphans::Pages {
         read: &|at, page| file.read_exact_at(page, at),
@@ -99,7 +102,8 @@ fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> 
     })
 }
 
-/// Whether the content of the file is the cause, and not its kind, or a file beside it.
+/// Whether `error` means that the file itself is corrupt or unreadable, so that a salvage may help.
+/// False if the file is of the wrong kind, or if the problem is a journal or write-ahead log beside it.
 fn is_unreadable(error: &SourceError) -> bool {
     match error {
         SourceError::HotJournal { .. }
@@ -126,7 +130,8 @@ impl Source {
             sink(key, value, expiry.map(|(_, ttl)| *ttl))
         });
         let mut loss = loss.map_err(|error| self.corrupt(error))?;
-        // Rows that cannot be read are missing in the sum, which the comparison then shows.
+        // Ignore an error: unreadable records are then missing from the sum, so the row checksum will
+        // not match.
         let _ = self.scan_idempotency(&mut |index, key, record| {
             sum += RowSum::idempotent(index, key, record);
             Ok(())
@@ -136,7 +141,8 @@ impl Source {
             .as_ref()
             .and_then(|it| compare_with_checksum(it, sum));
         if matches_checksum == Some(true) {
-            // The leaves below a lost branch have given every row.
+            // The row checksum matches, so the orphaned leaves have supplied every row, and nothing is
+            // lost.
             loss = Loss::default();
         }
         let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
@@ -146,7 +152,8 @@ impl Source {
         });
         let lost: Vec<_> = lost.collect();
         Ok(Salvaged {
-            // redb gives a corrupt value a new checksum when it writes to its page.
+            // Page checksums alone can mislead: when redb rewrites a page, a corrupt value in it gets a
+            // valid checksum. So they do not count if the row checksum fails although no page was lost.
             pages_confirm_rest: matches_checksum.is_none_or(|matches| !matches && !lost.is_empty()),
             lacks_writes: self.commit == CommitChoice::BeforeTorn,
             lost_one_by_one: lost.clone(),

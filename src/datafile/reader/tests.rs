@@ -1,4 +1,4 @@
-//! Reading in the order of the file, held against the backends.
+//! Compares reading in file order with what the backends read in key order.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 pub(super) mod by_redb;
@@ -264,7 +264,7 @@ fn an_index_that_has_the_rows_of_its_table_in_another_order_is_found() {
     with_other_index(&path, "ASC", "(2, 'a'), (1, 'b')");
     let mut source = Source::open(&path, Arc::default()).unwrap();
     source.sorting = Sorting::Wanted(dir.path().to_owned());
-    // Without the check, which would find it before.
+    // Skip the integrity check, which would find the defect first.
     assert!(source.sort(), "{:?}", source.sorting);
     let error = scan(&source).unwrap_err();
     let SourceError::Unsortable { source: reason, .. } = error else {
@@ -316,7 +316,7 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
     let places = some_leaves(&path);
     assert!(places.len() > 100 && leaves(&path, &mut |_, _| {}));
     let intact = std::fs::read(&path).unwrap();
-    // The first one is read with the branches, and proven there.
+    // Skip the first leaf: it is read and verified together with the branches.
     let pages: Vec<_> = places[1..].iter().filter(|leaf| leaf.1 == 4096).collect();
     let (one, other) = (pages[10].0 as usize, pages[60].0 as usize);
 
@@ -335,7 +335,7 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
     assert!(matches!(error, SourceError::Corrupt { .. }), "{error}");
 }
 
-/// It was called corrupt, with the advice to put a backup in its place.
+/// Such a file must not be reported as corrupt: the advice would be to replace it with a backup.
 #[test]
 fn an_intact_file_of_an_unknown_format_is_left_to_the_release_that_wrote_it() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,12 +1,12 @@
 //! Makes a state machine for the legacy release, in either backend, and reads it back.
 //!
-//! It holds only what a legacy node knows: the pairs, the last applied entry and the last
-//! membership. A legacy node would not keep the rest up to date. After the next upgrade, an old ttl
-//! would then remove a key that was written since.
+//! The copy holds only what a legacy node knows: the pairs, the last applied entry and the last
+//! membership. A legacy node would not keep anything else up to date. For example, a TTL that was left
+//! in the file would, after the next upgrade, remove a key that the legacy node has rewritten since.
 //!
 //! A snapshot in the source is never copied: it is older than the log that goes with the copy. On
-//! SQLite, a legacy node makes an intact one at its first start. On redb, the copy gets
-//! [a new one](crate::redb::build::legacy_snapshot).
+//! SQLite, a legacy node makes a correct snapshot at its first start. On redb, the copy gets [a new
+//! snapshot](crate::redb::build::legacy_snapshot).
 
 use std::fs::File;
 use std::path::Path;
@@ -35,7 +35,8 @@ fn legacy_part(metadata: &Metadata) -> Metadata {
     }
 }
 
-/// Makes the state machine in the empty `file`, which is at `path`. Returns the file if it is SQLite.
+/// Builds the state machine in the empty `file`, which is at `path`. For SQLite, returns the unverified
+/// copy, which [`verify`] needs; for redb, returns `None`.
 pub(crate) fn build(
     kind: FileKind,
     path: &Path,
@@ -54,7 +55,8 @@ pub(crate) fn build(
     }
 }
 
-/// Compares all of the finished file with the legacy part of `source`. `sqlite` is the result of [`build`].
+/// Compares the whole finished file with the part of `source` that a legacy node knows. `sqlite` is the
+/// result of [`build()`].
 pub(crate) fn verify(
     sqlite: Option<Unverified>,
     path: &Path,
@@ -76,7 +78,8 @@ pub(crate) fn verify(
     }
 }
 
-/// The length of a legacy snapshot of the verified `source`, or one byte more. Holds one pair at a time.
+/// The length that a legacy snapshot of the verified `source` would have, or one byte more. Scans the
+/// source, with only one pair in memory at a time.
 pub(crate) fn snapshot_length(source: &Source) -> Result<u64, SourceError> {
     let mut bytes = legacy_snapshot::Encoder::new(&source.metadata()?.records)
         .finish()

@@ -185,7 +185,7 @@ impl WrittenCopy {
     /// it is: SQLite is told that the index is one which has none of the rows.
     fn execute_on_the_table_alone(&self, table: &str, sql: &str) {
         let schema = |change: String| {
-            // Another number has it read anew.
+            // A new schema version makes SQLite read the schema again.
             let version = "PRAGMA writable_schema = ON; PRAGMA schema_version = 1000;";
             self.execute(&format!("{version} {change}"));
         };

@@ -1,4 +1,4 @@
-//! The next step for a node whose files are missing, or lack writes.
+//! The advice for a node whose data files are missing, or lack some of its writes.
 
 use super::OTHERS_HAVE_ALL;
 

@@ -1,11 +1,13 @@
-//! The one place that decides what an operator does next about corrupt or missing data.
+//! The shared texts that tell an operator what to do next about corrupt or missing data.
 //!
-//! An error says only what was found, because its reader knows only one file. Whoever knows the
-//! node describes it as a [`NodeState`], and appends [`next_step`]. So `aspenctl status`, the status
-//! page, `systemctl status`, the journal and a refused start agree.
+//! An error says only what was found, because the code that reads a file knows only that file. A caller
+//! that knows the whole node describes it as a [`NodeState`], and appends the text of [`next_step`]. So
+//! `aspenctl status`, the status page, `systemctl status`, the journal and a refused start give the
+//! same advice for the same state. This is not the only source of advice: `migration`, `service` and
+//! `ctl` have their own texts for the problems that they detect.
 //!
-//! The advice says whether data is at risk, and names one safe command. Alternatives belong in that
-//! command's plan. No command has `--yes`, so the operator sees the plan.
+//! The advice says whether data is at risk, and names one safe command. Alternatives belong in the plan
+//! that this command prints. No suggested command has `--yes`, so the operator always sees the plan.
 //!
 //! Where the advice ends with a command that is made for one directory, nothing may follow it:
 //! operators copy the rest of the line.

@@ -1,4 +1,5 @@
-//! What a node tells about the integrity of its state machine.
+//! What a node reports about the integrity of its state machine. In these types, "damage" means
+//! corruption.
 
 use std::fmt;
 

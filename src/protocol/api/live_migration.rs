@@ -1,4 +1,4 @@
-//! What a node says of a migration that runs while it serves.
+//! What a node reports about a live migration, which runs while the node serves requests.
 
 use std::borrow::Cow;
 use std::fmt;

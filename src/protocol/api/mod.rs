@@ -1,8 +1,13 @@
-//! The bodies of the HTTP API that `aspenctl` and nodes share. Both sides use these types. Their
-//! doc comments appear in `/openapi.json`.
+//! The JSON bodies of the HTTP API. Nodes and `aspenctl` use the same types, and the doc comments of
+//! these types appear in `/openapi.json`.
 //!
-//! `aspenctl` also reads the responses of nodes of the previous release. So a field that those lack
-//! is an `Option` or has a default.
+//! - [`requests`], [`responses`]: the bodies of most endpoints.
+//! - [`watch`]: the response to a watch.
+//! - [`corruption`], `live_migration`, `members`: the parts of responses that describe the state
+//!   machine's integrity, a live migration and the cluster's members.
+//!
+//! Invariant: `aspenctl` also reads the responses of nodes of the previous release. So a field that
+//! those nodes do not send is an `Option` or has a default.
 
 pub(crate) mod corruption;
 mod live_migration;

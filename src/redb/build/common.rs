@@ -2,15 +2,17 @@
 //! releases of redb: their types are unrelated, although their methods agree.
 
 /// The size of redb's page cache. It also limits how much of an uncommitted transaction stays in
-/// memory. Rows come in key order, so that only the last pages are needed again.
+/// memory. A small cache is enough, because rows arrive in key order and only the newest pages are
+/// needed again.
 pub(crate) const CACHE_BYTES: usize = 8 << 20;
 /// Bytes of rows in one transaction.
 pub(crate) const TRANSACTION_BYTES: u64 = 8 << 20;
 /// Rows that are read back between two checks of the stop flag, and between two progress reports.
 pub(crate) const ROWS_PER_REPORT: u64 = 10_000;
 
-/// Tables and functions for the release `$redb`. `$newest` converts its errors to those of the
-/// newest release. `$try` is `?` if `set_durability` can fail in that release.
+/// Defines the tables and functions for the redb crate `$redb`. `$newest` is a function that converts
+/// that crate's errors to those of the newest redb release. `$try` is `?` if `set_durability` can fail
+/// in that crate.
 macro_rules! functions {
     ($redb:ident, $newest:path $(, $try:tt)?) => {
         pub(crate) const KV: $redb::TableDefinition<'_, &str, &str> =
@@ -132,7 +134,8 @@ macro_rules! functions {
                 .map_err(|error| $redb::Error::Corrupted(format!("a row is not UTF-8: {error}")))
         }
 
-        /// Opens a finished file, and lets redb verify its checksums.
+        /// Opens a finished file, and lets redb verify its page checksums. Fails if redb has to repair
+        /// it.
         pub(crate) fn open_checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
             let mut database = with_context("open", path, || open(file))?;
             if !with_context("check", path, || Ok(database.check_integrity()?))? {

@@ -1,11 +1,12 @@
 //! The snapshot in a legacy redb state machine: all pairs a second time, as one value.
 //!
-//! A legacy node that finds a purged log and no snapshot makes one. On redb, it gives that snapshot
-//! a position far ahead of its log. So its next start installs the snapshot, and drops every write
-//! since. A snapshot with the true position prevents this until the node makes its next one.
+//! A legacy node that finds a purged log and no snapshot makes a snapshot. On redb, it gives that
+//! snapshot a position far ahead of its log. So its next start installs the snapshot, and drops every
+//! write since. A snapshot with the true position prevents this until the node makes its next snapshot.
 //!
-//! The value consists of the records [`LAST_APPLIED`] and [`LAST_MEMBERSHIP`], an id, and a JSON
-//! object of the pairs. The last two each follow their length (u64, little-endian).
+//! The value consists of the records [`LAST_APPLIED`] and [`LAST_MEMBERSHIP`], a snapshot ID, and a
+//! JSON object of the pairs. The ID and the JSON object are each preceded by their length (u64,
+//! little-endian).
 
 use serde::Deserializer as _;
 use serde::de::{MapAccess, Visitor};
@@ -18,13 +19,14 @@ use crate::rows::expected::Records;
 pub(crate) const KEY: &str = "current";
 /// The longest value that redb stores.
 pub(crate) const MAX_BYTES: u64 = 3 << 30;
-/// Any text will do: legacy nodes compare snapshots by their positions.
+/// The snapshot's ID. Any text will do: legacy nodes compare snapshots by their positions.
 const ID: &[u8] = b"aspen-migrate";
-/// What a missing record stands for: no position; and no position, voters or addresses.
+/// The bytes to use if the metadata lacks a record: the encodings of "no log ID" and of an empty
+/// membership (no log ID, no voters, no addresses).
 const DEFAULTS: [(&str, &[u8]); 2] = [(LAST_APPLIED, &[0]), (LAST_MEMBERSHIP, &[0; 17])];
 const LENGTH_BYTES: usize = size_of::<u64>();
 
-/// All that precedes the length of the JSON object.
+/// The start of the snapshot: the two metadata records, the length of the ID, and the ID.
 fn header(records: &Records) -> Vec<u8> {
     let [applied, members] =
         DEFAULTS.map(|(name, default)| records.get(name).map_or(default, Vec::as_slice));
@@ -40,9 +42,10 @@ pub(crate) fn push_pair(json: &mut Vec<u8>, key: &str, value: &str) {
     }
 }
 
-/// A snapshot that is being made.
+/// Builds a snapshot in memory, one pair at a time.
 pub(crate) struct Encoder {
     bytes: Vec<u8>,
+    /// Where the JSON object begins in `bytes`. `finish` writes its length just before this offset.
     json_start: usize,
 }
 
@@ -79,6 +82,7 @@ pub(crate) fn digest(snapshot: &[u8], records: &Records) -> Option<RowsDigest> {
     (parser.end().is_ok() && u64::from_le_bytes(*length) == json.len() as u64).then_some(digest)
 }
 
+/// A serde visitor that computes the digest of a JSON object's pairs without collecting them.
 struct DigestOfPairs;
 
 impl<'de> Visitor<'de> for DigestOfPairs {

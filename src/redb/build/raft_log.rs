@@ -29,7 +29,7 @@ pub(crate) fn add_to_digest(digester: &mut Digester, index: u64, entry: &[u8]) {
     digester.row(&index.to_be_bytes(), entry);
 }
 
-/// A log that is being made.
+/// Writes a new Raft log file, one entry at a time.
 pub(crate) struct LogWriter {
     path: PathBuf,
     database: Database,
@@ -91,8 +91,8 @@ impl LogWriter {
     }
 }
 
-/// Verifies redb's own checksums, every entry and the metadata. `on_progress` receives the number
-/// of entries read, and can abort the verification by returning an error.
+/// Verifies redb's page checksums, the digest of the entries and the metadata. `on_progress` receives
+/// the number of entries read, and can abort the verification by returning an error.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

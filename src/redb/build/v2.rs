@@ -48,7 +48,8 @@ pub(crate) fn build(
     finish(path, &database)
 }
 
-/// Writes nothing once `stop` is set.
+/// Stores a legacy snapshot of all pairs in `database`. If `stop` is set during the scan, returns `Ok`
+/// without storing it, so the caller must check `stop` again.
 fn write_snapshot(
     database: &redb2::Database,
     records: &Records,
@@ -69,7 +70,8 @@ fn write_snapshot(
     Ok(write.commit()?)
 }
 
-/// Opens the finished file as a legacy node does, and compares all of it.
+/// Opens the finished file with the legacy nodes' release of redb, and compares its pairs, its metadata
+/// and its snapshot with `expected`.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

@@ -29,7 +29,8 @@ pub(crate) const IDEMPOTENCY: TableDefinition<'_, u64, (&str, &[u8])> =
 pub(crate) const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
     TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
-/// Makes the tables in the empty `file` and fills them.
+/// Builds a state machine in the empty `file`: the pairs and idempotent writes of `feed`, the records
+/// and TTLs of `metadata`, and the row checksum if `feed` has computed a sum.
 pub(crate) fn build(
     path: &Path,
     file: &File,
@@ -54,6 +55,7 @@ pub(crate) fn build(
     finish(path, &database)
 }
 
+/// The metadata record that stores the row checksum. `rows` is the sum that the feed has computed.
 fn checksum(metadata: &Metadata, rows: RowSum) -> Records {
     Records::from([(CHECKSUM.to_owned(), metadata.checksum_for(rows))])
 }
@@ -107,7 +109,8 @@ fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::E
     Ok(write.commit()?)
 }
 
-/// Verifies redb's own checksums, and compares all rows and the metadata with `expected`.
+/// Verifies redb's page checksums, and compares the pairs, the metadata, the TTLs and the idempotent
+/// writes with `expected`.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

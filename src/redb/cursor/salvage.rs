@@ -1,4 +1,4 @@
-//! Reads a table around its corrupt pages.
+//! Reads what is left of a table that has corrupt pages, and reports the key ranges that were lost.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -7,17 +7,18 @@ use super::{BytesSink, CheckedPage, CheckedTable};
 use crate::redb::orphans::{self, Gap};
 use crate::redb::page::{self, Tree, read_checksum, read_u64};
 
-/// What the tree of a table no longer leads to.
+/// What a salvage could not reach through the table's tree.
 #[derive(Default)]
 pub(crate) struct Loss {
+    /// The key ranges of the corrupt or unreachable pages.
     pub(crate) gaps: Vec<Gap>,
-    /// The keys that [`orphans`] has found in the gaps.
+    /// The keys that [`orphans`] has recovered from within the gaps. Their values may be outdated.
     pub(crate) orphans: Vec<Vec<u8>>,
 }
 
 impl CheckedTable {
-    /// Hands rows to `sink`, until it ends the scan: first those of all leaves that the tree leads
-    /// to, then those of orphans.
+    /// Passes rows to `sink` until it breaks: first the rows of all intact leaves that the tree leads
+    /// to, then the rows of orphaned leaves, whose parent is lost.
     pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Loss {
         let Some((root, tree)) = &self.root else {
             return Loss::default();
@@ -41,7 +42,8 @@ impl CheckedTable {
         Loss { gaps, orphans }
     }
 
-    /// The first corruption that a scan from the key `first` meets, between the keys around it.
+    /// The key range of the first corrupt pages that a scan from the key `first` meets; `None` if it
+    /// meets none.
     pub(crate) fn first_gap(&self, first: &[u8]) -> Option<Gap> {
         let mut search = GapSearch::default();
         let _ = search.visit(self, self.read_root().ok().flatten(), first);
@@ -49,16 +51,19 @@ impl CheckedTable {
     }
 }
 
+/// The state of the search in [`CheckedTable::first_gap`].
 #[derive(Default)]
 struct GapSearch {
     gap: Gap,
     has_met_corruption: bool,
-    /// The offsets of the branches so far. Branches that share their children would make the search endless.
+    /// The offsets of the branches visited so far. In a malformed file, branches can share their
+    /// children, which would make the search endless.
     branches: BTreeSet<u64>,
 }
 
 impl GapSearch {
-    /// `page` is `None` if it is corrupt.
+    /// Searches `page` and the pages below it, and breaks at the first intact leaf after a corrupt
+    /// page. `page` is `None` if it is corrupt.
     fn visit(
         &mut self,
         table: &CheckedTable,
@@ -93,22 +98,23 @@ struct Walk<'a, 'b> {
     table: &'a CheckedTable,
     tree: Tree,
     sink: BytesSink<'b, ()>,
-    /// The last key that the sink has got.
+    /// The last key that was passed to `sink`.
     last_key: Option<Vec<u8>>,
-    /// All leaves have the same depth. `None` until one is read.
+    /// The depth of the leaves, which is the same for all. `None` until a leaf has been read.
     leaf_depth: Option<u8>,
     lost: Vec<LostPages>,
 }
 
-/// Neighbouring pages that the tree does not lead to.
+/// A run of pages, adjacent in key order, that are corrupt or unreachable.
 struct LostPages {
     gap: Gap,
-    /// The depth of the highest corrupt page that is to blame.
+    /// The depth of the corrupt page of this run that is nearest to the root.
     depth: u8,
 }
 
 impl Walk<'_, '_> {
-    /// `reference` is the number and the checksum of a page.
+    /// Saves the rows of a page and of all pages below it. `reference` is the page's number and its
+    /// expected checksum.
     fn visit(
         &mut self,
         reference: (u64, u128),
@@ -125,8 +131,8 @@ impl Walk<'_, '_> {
             self.note_loss(depth - 1);
             return ControlFlow::Continue(());
         }
-        // A branch that fails its checksum still leads to each child that matches the checksum
-        // which it has for it.
+        // A corrupt branch may still hold intact references. Each child that matches the checksum
+        // stored for it can be trusted.
         let corrupt = self.table.read_unchecked(reference.0, self.tree, depth);
         if let Some(branch) = corrupt.ok().filter(CheckedPage::is_branch) {
             return self.visit_children(&branch, false);
@@ -159,7 +165,7 @@ impl Walk<'_, '_> {
         ControlFlow::Continue(())
     }
 
-    /// The pages that were lost since the last key.
+    /// The run of lost pages that no saved key has ended yet, if there is one.
     fn current_loss(&mut self) -> Option<&mut LostPages> {
         self.lost.last_mut().filter(|it| it.gap.before.is_none())
     }
@@ -176,8 +182,9 @@ impl Walk<'_, '_> {
         self.lost.push(LostPages { gap, depth });
     }
 
-    /// Returns their keys. Where a leaf itself is corrupt, only its former versions could
-    /// be found.
+    /// Passes the rows of orphaned leaves to the sink, and returns their keys. Searches only the gaps
+    /// below corrupt branches: where the leaf itself is corrupt, the search could find only outdated
+    /// versions of it.
     fn save_orphans(&mut self) -> Vec<Vec<u8>> {
         let is_of_branch = |lost: &&LostPages| self.leaf_depth.is_none_or(|it| lost.depth < it);
         let below_branches = self.lost.iter().filter(is_of_branch);

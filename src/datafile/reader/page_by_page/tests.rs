@@ -1,4 +1,4 @@
-//! redb itself is the judge.
+//! Compares page-by-page reads with what the redb library reads from the same file.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::FileExt as _;

@@ -1,4 +1,4 @@
-//! The same for the copy of a Raft log.
+//! The verification finds any change in the copy of a Raft log.
 
 use std::collections::BTreeMap;
 use std::fs::File;

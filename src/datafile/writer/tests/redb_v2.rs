@@ -1,4 +1,4 @@
-//! The same for a copy that the legacy release is to read.
+//! The verification finds any change in a copy that is made for the legacy release.
 
 use std::sync::atomic::AtomicBool;
 
