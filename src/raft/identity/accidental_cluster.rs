@@ -1,10 +1,11 @@
 //! Keeps a member that has lost its data from serving as a cluster of its own.
 //!
-//! The first node of a cluster that has grown is configured as a single node. With an empty data
-//! directory, it knows nothing of the other members, and founds a new cluster. Only they can tell
-//! it: they keep connecting to its address. So a single node that is configured for peers listens
-//! for them, and is fenced if a node of another cluster lists it as a member. While it holds no
-//! key, it also waits for such a call before it serves.
+//! The first node of a cluster that has grown is still configured as a single node. If it starts with
+//! an empty data directory, it knows nothing of the other members, and bootstraps a new cluster. It can
+//! learn of the mistake only from the other members, which keep connecting to its address. So a single
+//! node that is configured for peers listens for them, and is fenced if a node of another cluster lists
+//! it as a member. While the node holds no key, it also waits briefly for such a connection before it
+//! serves clients.
 
 use std::time::Duration;
 
@@ -21,8 +22,9 @@ use crate::raft::network::{CONNECT_TIME, LocalNode};
 /// How often a waiting node checks whether it is fenced.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits for as long as a running cluster needs to call: its leader reconnects within
-/// [`CONNECT_TIME`], and without a leader, each voter asks for votes within two election timeouts.
+/// Waits for as long as a running cluster needs to connect to this node, or until this node is fenced.
+/// A leader reconnects within [`CONNECT_TIME`], and without a leader, each voter asks for votes within
+/// two election timeouts.
 pub(crate) async fn wait_for_former_peers(context: &Context) {
     let (local, time) = (
         context.peers.local(),
@@ -35,9 +37,9 @@ pub(crate) async fn wait_for_former_peers(context: &Context) {
     }
 }
 
-/// Takes a `hello` from another cluster. Fences this node, also at every later start, if it is alone
-/// and that cluster lists it as a member. A node on which an operator has founded a cluster on
-/// purpose is not fenced: the nodes of its old cluster may still call.
+/// Handles a `hello` from another cluster. Fences this node, also at every later start, if this node is
+/// alone and the other cluster lists it as a member. A node on which an operator has bootstrapped a
+/// cluster on purpose is not fenced, because the nodes of its old cluster may still connect.
 pub(crate) async fn fence_if_listed(local: &LocalNode, hello: &Hello) {
     let (own, from) = (local.id(), hello.from);
     let [_, own_address] = &hello.addresses;

@@ -1,14 +1,14 @@
-//! The cluster's id.
+//! The cluster's ID.
 //!
-//! Nodes that form a cluster find each other by an id that is derived from the members. A second
-//! cluster with the same members would have the same id. So the first leader draws a random id, and
-//! writes it into the log. From then on the id is in every state machine, snapshot and backup, and
-//! distinguishes this cluster from all others. A cluster of an older release keeps its id.
+//! Nodes that form a cluster find each other by an ID that is derived from the members. A second
+//! cluster with the same members would have the same ID. So the first leader draws a random ID, and
+//! writes it into the log. From then on the ID is in every state machine, snapshot and backup, and
+//! distinguishes this cluster from all others. A cluster of an older release keeps its ID.
 //!
-//! A single node writes the id before it serves, if nothing else was ever written. On data of an
-//! older release, it writes the id only when the cluster gets a second member.
+//! A single node writes the ID before it serves, if nothing else was ever written. On data of an
+//! older release, it writes the ID only when the cluster gets a second member.
 //!
-//! A leader proposes an id only after it has applied an entry of its own term: then it has applied
+//! A leader proposes an ID only after it has applied an entry of its own term: then it has applied
 //! all earlier proposals. If the log still gets two proposals, every node uses the first one.
 
 use std::time::Duration;
@@ -25,10 +25,10 @@ use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
 use crate::store::StateMachine;
 
-/// How often a node checks whether the cluster has an id.
+/// How often a node checks whether the cluster has an ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Writes the id of a new cluster into its log. This node must be the only voter, and lead.
+/// Writes the ID of a new cluster into its log. This node must be the only voter, and lead.
 pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartError> {
     let name = Request::Name {
         cluster: local.cluster.id().unwrap_or_else(new_cluster_id),
@@ -38,7 +38,7 @@ pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
     written.map(drop).map_err(StartError::raft)
 }
 
-/// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
+/// Waits for the cluster's ID and records it. Proposes an ID if this node leads and there is none.
 /// While the cluster has only one member, this function only waits for a second one.
 pub(crate) async fn agree(leader: &Router, machine: &StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
@@ -52,13 +52,13 @@ pub(crate) async fn agree(leader: &Router, machine: &StateMachine) {
             continue;
         }
         if let Some(cluster) = machine.applied().cluster {
-            // Replace only a provisional id. If the cluster was founded on old data, the recorded
-            // id is final, and the state machine has the old cluster's id until it applies the new
-            // one.
+            // Replace only a provisional ID. If the cluster was bootstrapped on old data, the recorded
+            // ID is final, and the state machine has the old cluster's ID until it applies the entry
+            // with the new ID.
             if local.cluster.is_provisional()
                 && let Err(reason) = local.cluster.record_id(&cluster, true).await
             {
-                // If the id cannot be recorded now, the next start records it.
+                // If the ID cannot be recorded now, the next start records it.
                 tracing::debug!(
                     target: "aspen::raft::identity",
                     "The cluster's id {cluster} is not recorded: {reason}"

@@ -1,4 +1,4 @@
-//! What this node knows of its cluster: the id, the members, the feature level, and whether this
+//! What this node knows of its cluster: the ID, the members, the feature level, and whether this
 //! node still belongs to it.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::telemetry::events;
 
 const TARGET: &str = "aspen::raft::identity";
 
-/// A random id for a new cluster.
+/// A random ID for a new cluster.
 #[must_use]
 pub(crate) fn new_cluster_id() -> String {
     format!("{:032x}", rand::random::<u128>())
@@ -30,9 +30,9 @@ pub(crate) struct ClusterView {
 
 #[derive(Default)]
 struct ClusterFacts {
-    /// The cluster's id; `None` until it is known. This node needs it to connect to others.
+    /// The cluster's ID; `None` until it is known. This node needs it to connect to others.
     cluster: Option<String>,
-    /// True while the cluster has not yet agreed on the id in `cluster`.
+    /// True while the cluster has not yet agreed on the ID in `cluster`.
     provisional: bool,
     /// See [`ClusterView::set_joining`].
     joins: bool,
@@ -40,7 +40,9 @@ struct ClusterFacts {
     membership_index: Option<u64>,
     members: BTreeMap<u64, String>,
     feature_level: u32,
+    /// Why this node is fenced; `None` if it is not.
     fenced: Option<String>,
+    /// See [`ClusterView::supersede`].
     is_superseded: bool,
     /// The log index of the latest membership without this node that a peer has reported.
     removed_at: Option<u64>,
@@ -56,14 +58,14 @@ impl ClusterView {
         }
     }
 
-    /// Sets the cluster's id in memory.
+    /// Sets the cluster's ID in memory.
     pub(crate) fn set_id(&self, cluster: &str, provisional: bool) {
         let mut state = self.state.write();
         state.cluster = Some(cluster.to_owned());
         state.provisional = provisional;
     }
 
-    /// Lets this node join the cluster of the first node that connects with an agreed cluster id.
+    /// Lets this node join the cluster of the first node that connects with an agreed cluster ID.
     pub(crate) fn set_joining(&self) {
         self.state.write().joins = true;
     }
@@ -72,14 +74,14 @@ impl ClusterView {
         self.state.read().cluster.clone()
     }
 
-    /// The id, and whether it is provisional. Two separate reads could take a provisional id for
-    /// the agreed one, which may replace it between them.
+    /// The ID, and whether it is provisional, read under one lock. The agreed ID may replace the
+    /// provisional ID at any time, so two separate reads could report the provisional ID as agreed.
     pub(crate) fn id_and_provisional(&self) -> Option<(String, bool)> {
         let state = self.state.read();
         Some((state.cluster.clone()?, state.provisional))
     }
 
-    /// The id on which the cluster has agreed.
+    /// The ID on which the cluster has agreed.
     pub(crate) fn agreed_id(&self) -> Option<String> {
         let (id, provisional) = self.id_and_provisional()?;
         (!provisional).then_some(id)
@@ -148,7 +150,8 @@ impl ClusterView {
     }
 
     /// Fences this node, also at every later start, because another cluster has the data that clients
-    /// want. The record may have to wait for disk space, and the fencing does not wait for the record.
+    /// want. The fencing takes effect at once, even if its record in the log has to wait for disk
+    /// space.
     pub(crate) fn supersede(&self, reason: &str) {
         if let Some((log, _)) = self.recorder.log_and_path.get() {
             records::save_superseded(log, reason);
@@ -185,8 +188,8 @@ impl ClusterView {
         }
     }
 
-    /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
-    /// Fails if two final ids differ, or if writing to the Raft log fails.
+    /// Records `cluster` as this node's cluster ID. If the cluster has `agreed` on it, it is final.
+    /// Fails if two final IDs differ, or if writing to the Raft log fails.
     pub(crate) async fn record_id(
         self: &Arc<Self>,
         cluster: &str,
@@ -194,7 +197,8 @@ impl ClusterView {
     ) -> Result<(), String> {
         let view = Arc::clone(self);
         let cluster = cluster.to_owned();
-        // A separate task: a handshake may time out during a slow sync, and the next one must find the ID.
+        // Write in a separate task. The calling handshake may time out during a slow sync, and the next
+        // handshake must still find the ID in memory.
         let recording = tokio::spawn(async move { view.write_id(&cluster, agreed).await });
         recording
             .await
@@ -207,7 +211,7 @@ impl ClusterView {
             let state = self.state.read();
             let is_final = state.cluster.is_some() && !state.provisional;
             match &state.cluster {
-                // A handshake that chose a provisional id may end after the agreed one has come.
+                // A handshake that chose a provisional ID may finish after the agreed ID was recorded.
                 Some(ours) if is_final && (ours == cluster || !agreed) => return Ok(()),
                 Some(ours) if is_final => {
                     return Err(format!("node {} belongs to cluster {ours}", self.node));

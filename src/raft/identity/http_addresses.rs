@@ -1,12 +1,12 @@
-//! The addresses of the nodes' APIs, as they tell them in handshakes. They are in memory only.
+//! The addresses of the nodes' APIs, as the nodes advertise them in handshakes. They are not stored.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::Mutex;
 
-/// How many addresses are kept before those of non-members are forgotten. A node that joins meets
-/// its leader before it knows any member.
+/// How many addresses are kept before the addresses of non-members are forgotten. Non-members are kept
+/// at first, because a joining node meets its leader before it knows the membership.
 const MAX_ADDRESSES: usize = 64;
 
 /// Where the API of each node listens, this one included.
@@ -30,12 +30,13 @@ impl HttpAddresses {
         }
     }
 
-    /// The address as node `id` tells it. The host may be a wildcard.
+    /// The address that node `id` advertises. The host may be a wildcard.
     pub(crate) fn advertised(&self, id: u64) -> Option<String> {
         self.0.lock().get(&id).cloned()
     }
 
-    /// Where clients reach node `id`, which other nodes reach at `peer`.
+    /// The address at which clients reach the API of node `id`. `peer` is that node's peer address,
+    /// whose host replaces a wildcard.
     pub(crate) fn of(&self, id: u64, peer: &str) -> Option<String> {
         let advertised = self.advertised(id)?;
         let Ok(listen) = advertised.parse::<SocketAddr>() else {
@@ -47,7 +48,7 @@ impl HttpAddresses {
         let is_local = host == "localhost" || peer_ip.is_ok_and(is_loopback);
         match listen.ip() {
             ip if ip.is_unspecified() => Some(format!("{host}:{}", listen.port())),
-            // On any other machine, this address leads to the wrong node.
+            // The API listens on loopback only. On any other machine, that address leads to the wrong node.
             ip if is_loopback(ip) && !is_local => None,
             _ => Some(advertised),
         }

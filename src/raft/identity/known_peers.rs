@@ -1,14 +1,14 @@
 //! Accepts the processes of peers, and keeps their identities ([`PeerIdentities`]) in the Raft log.
 //!
-//! A node records a member's incarnation in the handshake, before they exchange a vote or an entry.
-//! If it learns only later that the peer is a member, `membership_watcher` records it then. A
-//! member that comes back with a different incarnation is refused, and is fenced once it learns of
-//! the refusal. The operator must then replace it with a new member that has a new id.
+//! A node records a member's incarnation in the handshake, before they exchange a vote or an entry. If
+//! the node learns only later that the peer is a member, `membership::watcher` records the incarnation
+//! then. A member that comes back with a different incarnation is refused, and is fenced once it learns
+//! of the refusal. The operator must then replace it with a new member that has a new ID.
 //!
-//! A node is also fenced if its directory was restored from an older copy: its history lacks a
-//! start that a peer has seen, or it lacks entries that it has acknowledged to the leader. Two
-//! processes that run on copies of one directory are both fenced. `leader_contact` says when it is
-//! too late to fence an older copy.
+//! A node is also fenced if its directory was restored from an older copy: its history lacks a start
+//! that a peer has seen, or it lacks entries that it has acknowledged to the leader. Two processes that
+//! run on copies of one directory are both fenced. `liveness::leader_contact` says when it is too late
+//! to fence an older copy.
 
 use std::sync::Arc;
 
@@ -128,7 +128,7 @@ impl KnownPeers {
     }
 
     /// Records that node `id` has lost acknowledged entries. From now on, every process with that
-    /// id is classified as [`ProcessClass::OtherData`].
+    /// ID is classified as [`ProcessClass::OtherData`].
     pub(crate) async fn mark_data_lost(&self, id: u64) -> Result<(), String> {
         let _recording = self.recorder.recording.lock().await;
         self.identities.write().mark_data_lost(id);

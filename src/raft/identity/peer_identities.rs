@@ -6,7 +6,7 @@
 //! entries that it acknowledged. Its vote could elect a leader that lacks a confirmed write. There
 //! are three signs of such a node:
 //!
-//! - An id comes back with another incarnation: the data was lost.
+//! - An ID comes back with another incarnation: the data was lost.
 //! - Two sessions are alive at once: they work on two copies of one directory.
 //! - The *history*, the list of the latest sessions that a directory stores, lacks the node's last
 //!   known session: the data is an older copy.
@@ -16,7 +16,7 @@
 //! - A member's incarnation is durable, and stays recorded after the member is removed. Its last
 //!   process is saved, too, but without waiting for the disk. Nodes that were never members are
 //!   kept in memory only, at most [`MAX_NON_MEMBERS`] of them.
-//! - The last process that appeared under an id is the current one. So if an earlier process
+//! - The last process that appeared under an ID is the current one. So if an earlier process
 //!   connects again, both run at the same time.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ const MAX_NON_MEMBERS: usize = 64;
 /// How many of a node's most recent sessions are remembered.
 const MAX_SESSIONS: usize = 16;
 
-/// The known identity of the node with one id.
+/// The known identity of the node with one ID.
 #[derive(Clone, Debug, Default)]
 struct PeerIdentity {
     incarnation: u128,
@@ -48,10 +48,10 @@ struct PeerIdentity {
     last: Option<Process>,
 }
 
-/// The classification of a process that claims a node id.
+/// The classification of a process that claims a node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProcessClass {
-    /// The current process of its node id, or the first one that this node sees since its own
+    /// The current process of its node ID, or the first one that this node sees since its own
     /// start, or a non-member with new data.
     Known,
     /// A new process on the known data. The previous process may still run, on a copy of it.
@@ -67,7 +67,7 @@ pub(crate) enum ProcessClass {
     OtherData,
 }
 
-/// The identity of each peer, by node id.
+/// The identity of each peer, by node ID.
 #[derive(Debug, Default)]
 pub(crate) struct PeerIdentities(BTreeMap<u64, PeerIdentity>);
 
@@ -114,7 +114,7 @@ impl PeerIdentities {
         let is_older_than = |last: Process| !continues_from(process, history, last);
         match identity.sessions.last() {
             // Only the incarnations of members are recorded. A non-member has given no vote and
-            // acknowledged no entry, so its id may come back with other data.
+            // acknowledged no entry, so its ID may come back with other data.
             _ if identity.incarnation != incarnation && !identity.recorded => ProcessClass::Known,
             _ if identity.incarnation != incarnation => ProcessClass::OtherData,
             _ if identity.duplicates.contains(&session) => ProcessClass::Duplicate,
@@ -126,7 +126,8 @@ impl PeerIdentities {
         }
     }
 
-    /// The session of a node's current process; `None` until this process has accepted one.
+    /// The session of the current process of node `id`; `None` if this node has accepted no process of
+    /// that node since its own start.
     pub(crate) fn session(&self, id: u64) -> Option<u128> {
         self.0.get(&id)?.sessions.last().copied()
     }
@@ -148,7 +149,7 @@ impl PeerIdentities {
         self.0.get(&id).map(|identity| identity.incarnation)
     }
 
-    /// Whether the node may have `incarnation`: no other one is recorded for it.
+    /// Whether node `id` may have `incarnation`, which is so unless a different incarnation is recorded.
     pub(crate) fn allows(&self, id: u64, incarnation: u128) -> bool {
         !self.is_recorded(id) || self.incarnation(id) == Some(incarnation)
     }
@@ -191,7 +192,7 @@ impl PeerIdentities {
         }
     }
 
-    /// Notes that node `id` has lost acknowledged entries. From now on, every process with that id
+    /// Notes that node `id` has lost acknowledged entries. From now on, every process with that ID
     /// is [`ProcessClass::OtherData`].
     pub(crate) fn mark_data_lost(&mut self, id: u64) {
         let identity = self.0.entry(id).or_default();
@@ -342,7 +343,7 @@ mod tests {
             assert_eq!(classify(2, 900, &[2, 3]), next);
             assert_eq!(classify(2, 0, &[]), next);
         }
-        // The last process is dropped if another incarnation is recorded for its id.
+        // The last process is dropped if another incarnation is recorded for its ID.
         let other =
             PeerIdentities::from_records(BTreeMap::from([(2, 8)]), &identities.last_processes());
         assert!(other.last_processes().is_empty());

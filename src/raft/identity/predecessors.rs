@@ -1,8 +1,9 @@
 //! The clusters that a restore or `new-cluster` has replaced on this node.
 //!
-//! Their members keep calling this node's address, and are fenced by its answer. This node never
-//! calls them for that. So a drill fences nobody, even on a clone of a member's machine: no member
-//! calls its address.
+//! The remaining members of a replaced cluster keep connecting to this node's address, and this node's
+//! response to their hello fences them. This node never connects to them in order to fence them. So a
+//! restore drill fences nobody, even on a clone of a member's machine, because no member connects to
+//! the clone's address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +16,18 @@ use crate::raft_log::{Log, LogError};
 /// Key of the [`Predecessors`], as JSON, in the log's metadata table.
 const PREDECESSORS: &str = "predecessors";
 
-/// No skip ahead reaches this index. The sources may be corrupt, and one flipped bit must not push the new
-/// cluster beyond what JavaScript can hold.
+/// An index from here on is ignored: `start::index_jump` never jumps this far, so the index was read
+/// from a corrupt file. One flipped bit must not push the new cluster's indexes beyond the integers
+/// that JavaScript can represent.
 const MAX_INDEX: u64 = 1 << 52;
 
+/// What is known of the replaced clusters: enough to recognize their members, and to continue with
+/// higher log indexes than theirs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Predecessors {
-    /// The IDs of the clusters whose data was in this node's place.
+    /// The IDs of the clusters whose data this node had before.
     pub(crate) clusters: BTreeSet<String>,
-    /// The highest log index that one of them is known to have reached.
+    /// The highest log index that any replaced cluster is known to have reached.
     pub(crate) index: u64,
     /// The cluster whose backup was restored.
     pub(crate) backup_of: Option<String>,
@@ -34,7 +38,7 @@ impl Predecessors {
         Ok(Self::decode(log.meta(PREDECESSORS)?.as_ref()))
     }
 
-    /// Those in the metadata of a log that is not open.
+    /// Like [`Self::load`], from the metadata `records` of a log that is not open.
     pub(crate) fn among(records: &BTreeMap<String, Vec<u8>>) -> Self {
         Self::decode(records.get(PREDECESSORS))
     }
@@ -63,15 +67,17 @@ impl Predecessors {
 
     /// Whether this node has replaced `cluster`, which lists it as a member at `listed_at`.
     ///
-    /// A new machine knows only the backup's cluster, and so does a drill. The operator has meant the
-    /// restore to take the member's place if it was given that member's address as `own_address`.
+    /// A restore on a new machine knows only the cluster of its backup, and so does a restore drill.
+    /// The address tells them apart: if the restore was given the member's address (`own_address`
+    /// equals `listed_at`), the operator meant it to take that member's place.
     pub(crate) fn include(&self, cluster: &str, listed_at: &str, own_address: &str) -> bool {
         self.clusters.contains(cluster)
             || self.backup_of.as_deref() == Some(cluster) && listed_at == own_address
     }
 }
 
-/// The message for the operator of a node whose cluster node `by` has replaced with `successor`.
+/// The message for the operator of a node whose cluster was replaced. Node `by` has replaced it, and
+/// `successor` is the new cluster's ID.
 pub(crate) fn replaced_message(by: u64, successor: &str) -> String {
     let join = if own_unit::has_systemd() {
         format!("run `aspenctl join {MEMBER_FILE} --replace --cluster-id {successor}` here")

@@ -1,4 +1,4 @@
-//! Writes changes of the cluster id and of the peers' identities to the Raft log.
+//! Writes changes of the cluster ID and of the peers' identities to the Raft log.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -10,12 +10,13 @@ use crate::raft::start_error::StartError;
 use crate::raft_log::Log;
 use crate::telemetry::Chain;
 
-/// Records nothing until it has a log.
+/// Writes identity records to the Raft log on a blocking thread. Until `log_and_path` is set, a write
+/// does nothing and succeeds.
 pub(crate) struct Recorder {
     id: u64,
-    /// The Raft log, which stores the cluster id and the peers' identities, and its path.
+    /// The Raft log, which stores the cluster ID and the peers' identities, and its path.
     pub(crate) log_and_path: OnceLock<(Log, PathBuf)>,
-    /// Held while the cluster id or a peer's identity is changed and written to the Raft log.
+    /// Held while the cluster ID or a peer's identity is changed and written to the Raft log.
     pub(super) recording: Mutex<()>,
 }
 

@@ -16,11 +16,11 @@ use crate::raft_log::{Done, Log};
 /// cluster was replaced.
 const ORPHANED: &str = "orphaned";
 
-/// Key of a flag beside [`ORPHANED`]: unless it is empty, another cluster has the data that clients want.
+/// Key of a flag that qualifies [`ORPHANED`]. A non-empty value means that another cluster has the data
+/// that clients want, so this node does not even answer stale reads.
 const SUPERSEDED: &str = "superseded";
 
-/// Key of the incarnation, 16 bytes, little-endian: see
-/// [`LocalNode`](crate::raft::network::LocalNode).
+/// Key of this data directory's incarnation (see `peer_identities`): 16 bytes, little-endian.
 const INCARNATION: &str = "incarnation";
 
 /// Key of the start history: the number of starts on this data, then one mark for each recent
@@ -32,7 +32,7 @@ const STARTS: &str = "starts";
 /// the mark of the last start that it saw. It cannot do that once the mark has left the history.
 const MAX_MARKS: usize = 64;
 
-/// Key of the last process of each other node by id: JSON.
+/// Key of the last process of each other node by ID: JSON.
 const LAST_PROCESSES: &str = "last_met";
 
 /// Key of the time at which a backup of this node was last verified and stored, in seconds since
@@ -92,7 +92,7 @@ pub(crate) fn save_last_processes(log: &Log, last: &BTreeMap<u64, Process>) {
     }
 }
 
-/// The incarnation of each known peer, by node id.
+/// The incarnation of each known peer, by node ID.
 pub(crate) fn peer_incarnations(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>, StartError> {
     Ok(read_json(log, PEER_INCARNATIONS, path)?.unwrap_or_default())
 }
@@ -136,7 +136,8 @@ pub(crate) fn committed_membership(log: &Log) -> Option<StoredMembership> {
     raft_metadata::membership(&record).ok()
 }
 
-/// Does not wait for the disk: without the record, a start only takes longer or checks less.
+/// Saves the last committed membership for the checks of the next start. Does not wait for the disk:
+/// without the record, a start only takes longer or checks less.
 pub(crate) fn save_committed_membership(log: &Log, membership: &StoredMembership) {
     if let Ok(record) = raft_metadata::encode_membership(membership) {
         log.save_meta(COMMITTED_MEMBERSHIP, &record, Box::new(drop));
@@ -180,13 +181,14 @@ pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError>
     Ok(log.set_meta(ORPHANED, reason.as_bytes())?)
 }
 
-/// Like [`record_orphaned`], for data that another cluster's has superseded. Does not wait for the disk.
+/// Like [`record_orphaned`], and also records that another cluster has superseded this data. Does not
+/// wait for the disk.
 pub(crate) fn save_superseded(log: &Log, reason: &str) {
     log.save_meta(ORPHANED, reason.as_bytes(), Box::new(drop));
     log.save_meta(SUPERSEDED, &[1], Box::new(drop));
 }
 
-/// Whether [`save_superseded`] has recorded the reason of [`orphaned`].
+/// Whether this node is [`orphaned`] because it was superseded: see [`save_superseded`].
 pub(crate) fn is_superseded(log: &Log) -> Result<bool, StartError> {
     Ok(log.meta(SUPERSEDED)?.is_some_and(|flag| !flag.is_empty()))
 }

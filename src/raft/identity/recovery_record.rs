@@ -9,14 +9,14 @@ use crate::raft_log::{Log, LogError};
 /// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
 pub(crate) const RECOVERY: &str = "recovery";
 
-/// The record of how a cluster was founded on the data of another one.
+/// The record of how a cluster was bootstrapped on the data of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecoveryRecord {
     /// `restore`, `new-cluster` or `repair --salvage`.
     pub command: String,
-    /// The name and version of the program that founded the cluster.
+    /// The name and version of the program that bootstrapped the cluster.
     pub program: String,
-    /// The id of the user who ran the program.
+    /// The ID of the user who ran the program.
     pub uid: u32,
     /// The host on which the program ran.
     pub host: String,
@@ -24,16 +24,16 @@ pub(crate) struct RecoveryRecord {
     pub at: String,
     /// Where the data came from: a backup, or the cluster that was lost.
     pub from: String,
-    /// The id of the new cluster.
+    /// The ID of the new cluster.
     pub cluster_id: String,
     /// Which data may be missing, as text for people.
     pub(crate) missing: String,
 }
 
 impl RecoveryRecord {
-    /// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
-    /// has a line. If the command is killed between the two, the line names a cluster that was never
-    /// created.
+    /// Adds a line to `recoveries.jsonl`. Call this before the recovery's commit point, so that every
+    /// new cluster has a line. If the command is killed after this call and before the commit point,
+    /// the line names a cluster that was never created.
     pub(crate) fn append_to_history(&self, dir: &DataDir) -> Result<(), durable::DurableError> {
         // Strings and numbers always encode.
         let line = serde_json::to_string(self).unwrap_or_default() + "\n";
@@ -41,8 +41,8 @@ impl RecoveryRecord {
     }
 }
 
-/// How this log's cluster was founded, if it was founded on the data of another cluster. A record
-/// that does not parse is assumed to come from a later release, and is ignored.
+/// The recovery that bootstrapped this log's cluster, if there was one. A record that does not parse is
+/// assumed to come from a later release, and is ignored.
 pub(crate) fn read(log: &Log) -> Result<Option<RecoveryRecord>, LogError> {
     let record = log.meta(RECOVERY)?;
     Ok(record.and_then(|json| serde_json::from_slice(&json).ok()))

@@ -65,7 +65,7 @@ pub(crate) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
     id == metrics.id && voters(&metrics).len() > 1 && known.is_some_and(|node| node.addr != peer)
 }
 
-/// This leader's id, and the members as it knows them. Fails with `NotLeader` if this node does not
+/// This leader's ID, and the members as it knows them. Fails with `NotLeader` if this node does not
 /// lead, or has lost its majority.
 pub(crate) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), CommandRefusal> {
     let metrics = leader_metrics(&context.raft)?;
@@ -174,7 +174,8 @@ pub(crate) async fn restart_blocker(
             others.len()
         )));
     }
-    // A silent member would only delay the response.
+    // Ask the other voters for fresh reports only if all are reachable. An unreachable voter would only
+    // delay the response.
     let mut progress = observe::progress(context);
     if others.iter().all(|id| progress.is_reachable(*id)) {
         progress = observe::fresh_progress(context, others.clone(), false).await;
@@ -187,7 +188,7 @@ pub(crate) async fn restart_blocker(
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
-/// Makes node `id` a learner or a voter, with the address `peer`. `is_there` says whether it has
+/// Makes node `id` a learner or a voter, with the address `peer`. `is_there` says whether node `id` has
 /// just answered at that address.
 pub(crate) async fn set_member(
     context: &Context,
@@ -242,8 +243,8 @@ pub(crate) fn check_member(
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
     let mut others = membership.nodes().filter(|(other, _)| **other != id);
-    // A member that answers there proves that the other one has left, as when two have swapped
-    // their addresses.
+    // If member `id` answers at `peer`, the member that is stored with that address must have left it,
+    // for example because the two have swapped their addresses.
     let has_moved_there = is_there && membership.get_node(&id).is_some();
     if let Some((other, _)) = others.find(|(_, node)| node.addr == peer && !has_moved_there) {
         return refused(format!("{peer} is the address of node {other}"));
@@ -321,8 +322,8 @@ fn is_changing(metrics: &ConsensusMetrics) -> bool {
     last.get_joint_config().len() > 1 || *last != metrics.committed_membership_config
 }
 
-/// Completes an interrupted change, if there is one. Fails while its entry is not committed: that
-/// entry may still be discarded, so no request may count it as done.
+/// Completes an interrupted change, if there is one. Fails while the entry of that change is not
+/// committed: the entry may still be discarded, so no request may count the change as done.
 pub(crate) async fn complete_change(raft: &Raft) -> Result<(), CommandRefusal> {
     if !is_changing(&leader_metrics(raft)?) {
         return Ok(());

@@ -1,9 +1,10 @@
-//! Notices members that differ in the protection of their API, or whose address does not lead all
-//! members to them. A difference between members is only reported, but a node with other tokens is not added.
+//! Compares the settings of the members. It finds members whose API is protected differently (TLS,
+//! tokens, clients), and members that run but that another member cannot reach at their address. A
+//! difference between members is only reported, but a new node with other tokens is not added.
 //!
-//! Each member asks all others, because any of them may be the one that an operator looks at, and
-//! because followers would otherwise find out only in an election that they cannot reach each other.
-//! A member that does not answer is left out.
+//! In each *round*, a member asks all others for their settings. Every member does this, because an
+//! operator may look at any of them, and because followers would otherwise find out only in an election
+//! that they cannot reach each other. A member that does not answer is left out of the comparison.
 
 mod differences;
 
@@ -29,23 +30,28 @@ use crate::telemetry::events;
 /// The pause between two rounds of questions, and so the time in which a reload is noticed.
 const ROUND_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long `/status` waits for the other members. `aspenctl` gives it 2.5 s in all.
+/// How long `/status` waits for the other members. `aspenctl` waits 2.5 s for the whole response.
 const RECHECK_TIME: Duration = Duration::from_secs(1);
 
 /// The comparison of this node with the other members; a cheap handle.
 #[derive(Clone)]
 pub(crate) struct SettingsComparison {
     peers: Peers,
-    /// `None` on a node without an API, which takes no part.
+    /// How this node's API is protected. `None` on a node without an API, which compares nothing.
     api: Option<watch::Receiver<ApiProtection>>,
     last_round: Arc<Mutex<LastRound>>,
 }
 
+/// What the last round has found.
 #[derive(Default)]
 struct LastRound {
+    /// How many rounds this process has completed.
     number: u64,
+    /// The members to which this node could not connect, with the addresses that it tried.
     unreached: BTreeMap<u64, String>,
+    /// The differences in TLS, tokens and clients.
     in_protection: BTreeSet<Difference>,
+    /// The members that run, but that another member cannot reach.
     in_addresses: BTreeSet<Difference>,
 }
 
@@ -58,9 +64,10 @@ impl LastRound {
 /// The result of asking the members once.
 #[derive(Default)]
 struct Responses {
-    /// Includes this node's own.
+    /// The settings of each member that answered, and of this node.
     settings: BTreeMap<u64, MemberSettings>,
-    /// All under the same key.
+    /// The fingerprints of each member's tokens. All are computed with the same random key, so that
+    /// they can be compared.
     tokens: BTreeMap<u64, TokenFingerprints>,
     unreached: BTreeMap<u64, String>,
 }
@@ -93,7 +100,7 @@ impl SettingsComparison {
         task.abort_handle()
     }
 
-    /// What this node answers to the others.
+    /// The settings that this node reports to other members; `None` if it has no API.
     pub(crate) fn own_settings(&self) -> Option<MemberSettings> {
         let api = self.api.as_ref()?.borrow().clone();
         let last_round = self.last_round.lock();
@@ -110,8 +117,8 @@ impl SettingsComparison {
             .unwrap_or_default()
     }
 
-    /// Refuses a new member that has other tokens than this one, because they may have been revoked. A node
-    /// that cannot be asked passes.
+    /// Refuses a new member whose tokens differ from this node's, because the new member might accept a
+    /// revoked token. A node that cannot be asked passes the check.
     pub(crate) async fn check_newcomer(&self, id: u64, peer: &str) -> Result<(), String> {
         let local = self.peers.local();
         let members = self.members();
@@ -122,7 +129,8 @@ impl SettingsComparison {
         if !has_tokens || members.is_empty() || members.contains_key(&id) {
             return Ok(());
         }
-        // The leader refuses a node that has lost its data, and says why. A connection would fence it.
+        // Skip a node that has lost its data: the leader refuses it and says why, whereas opening a
+        // connection for requests would fence it.
         match self.peers.identify_at(id, peer).await {
             Ok(found)
                 if local.known.classify(id, found.process, &[]) != ProcessClass::OtherData => {}
@@ -144,13 +152,14 @@ impl SettingsComparison {
         ))
     }
 
-    /// How member `id` differed in the last round. Each text continues "node ID".
+    /// How member `id` differed in the last round. Each text is the rest of a sentence that begins with
+    /// "node ID".
     pub(crate) fn differences_of(&self, id: u64) -> Vec<String> {
         differences::texts_of(&self.last_round.lock().differences(), id)
     }
 
-    /// Compares the protection of `members` now. They have their addresses with them, because this
-    /// node may not have the entry yet that added one.
+    /// Compares the API protection of `members` now, and returns the differences of each. The caller
+    /// passes the addresses, because this node may not yet have the entry that added a member.
     pub(crate) async fn compare_now(
         &self,
         members: BTreeMap<u64, String>,
@@ -162,8 +171,9 @@ impl SettingsComparison {
             .collect()
     }
 
-    /// Asks again if the last round found differences in protection, and forgets those that are gone.
-    /// That round may have come between the reloads of two members.
+    /// Asks the members again if the last round found differences in protection, and forgets the
+    /// differences that are gone. That round may have run after one member had reloaded its settings
+    /// and before another had.
     pub(crate) async fn recheck(&self) {
         let unreached = match &*self.last_round.lock() {
             round if round.in_protection.is_empty() => return,

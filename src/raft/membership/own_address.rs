@@ -1,8 +1,8 @@
-//! A new member must be able to reach the leader at the address that the membership has for it.
+//! Makes sure that a new member can reach the leader at the leader's address in the membership.
 //!
-//! A node that was alone may have stored a loopback address, as a restore without `--peer` does.
-//! The leader still reaches the new member, so the change would succeed. But that member could
-//! forward no request, and the fault would show only afterwards.
+//! A node that was alone may have stored a loopback address, as a restore without `--peer` does. The
+//! leader still reaches the new member, so adding the member would succeed. But the new member could
+//! forward no request to the leader, and the fault would show only afterwards.
 
 use std::net::SocketAddr;
 
@@ -11,18 +11,21 @@ use crate::protocol::peer::CommandRefusal;
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::leader_metrics;
 
-/// What a restore stores if it is given no address. Nobody chose it, so it is no proxy's.
+/// The address that a restore stores if it is given none. Any other address that differs from the
+/// listening address may belong to a proxy, but nobody chose this one.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7000";
 
+/// Whether a new member can use the leader's stored address.
 #[derive(Debug, PartialEq, Eq)]
 enum OwnAddress {
     Usable,
     ReplaceWith(String),
-    /// It is not usable, and the configuration names no better one.
+    /// The stored address is not usable, and the configuration names no better address.
     Unknown,
 }
 
-/// Stores a better address of this leader if the node at `newcomer` needs one, or refuses.
+/// If the node at `newcomer` could not reach this leader at its stored address, stores a better address
+/// in the membership. Refuses the change if no better address is known.
 pub(crate) async fn prepare_for(context: &Context, newcomer: &str) -> Result<(), CommandRefusal> {
     let id = context.id;
     let metrics = leader_metrics(&context.raft)?;
@@ -46,7 +49,8 @@ pub(crate) async fn prepare_for(context: &Context, newcomer: &str) -> Result<(),
     }
 }
 
-/// `configured` is from `cluster.initial_members`, or else the same as `stored`.
+/// Decides whether the node at `newcomer` can use the leader's `stored` address. `configured` is the
+/// leader's address in `cluster.initial_members`, or else the same as `stored`.
 fn judge(stored: &str, configured: &str, listen: SocketAddr, newcomer: &str) -> OwnAddress {
     let is_usable = |address: &str| {
         if !is_loopback(newcomer) {

@@ -132,7 +132,8 @@ pub(crate) fn start(context: &Context) -> AbortHandle {
 }
 
 /// The members; `None` during a membership change (joint consensus), and while the log has no
-/// membership: a founder drops its own first entry for that of the first leader.
+/// membership. The log has none when an initial member has dropped its own first entry to make room for
+/// the first leader's.
 fn members(membership: &RaftStoredMembership) -> Option<BTreeMap<u64, AddressAndRole>> {
     if membership.get_joint_config().len() > 1 || membership.nodes().next().is_none() {
         return None;

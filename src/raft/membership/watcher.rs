@@ -28,8 +28,8 @@ const COMPLETE_CHANGE_PAUSE: Duration = Duration::from_secs(1);
 /// How often a learner without a leader asks whether it is still a member.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id, and
-/// announces its feature level.
+/// Starts the task that runs [`watch_membership`] and the other loops of this file. The task also makes
+/// the cluster agree on its ID, and announces the cluster's feature level.
 pub(crate) fn start(leader: &Router) -> AbortHandle {
     let (leader, machine) = (leader.clone(), Arc::clone(&leader.context.state_machine));
     let task = tokio::spawn(async move {
@@ -59,7 +59,8 @@ async fn watch_membership(leader: &Router) {
         let membership = &metrics.membership_config;
         let members = addresses(membership);
         let is_member = members.contains_key(&metrics.id);
-        // A founder knows no members while it replaces its own first entry by the first leader's.
+        // An empty membership is no removal: an initial member knows no members while it replaces its
+        // own first entry with the first leader's.
         if was_member && !is_member && !members.is_empty() {
             tracing::warn!(
                 target: "aspen::raft::membership",
@@ -82,8 +83,9 @@ async fn watch_membership(leader: &Router) {
             peers.local().cluster.set_members(membership_index, members);
         }
         if metrics.state == ServerState::Leader {
-            // Leading admits this process. That is safe, because a majority elected it: a node
-            // never resumes its leadership after a restart (`start::consensus`).
+            // A process that leads is admitted (`liveness::leader_contact`). That is safe, because a
+            // majority elected it: a node never resumes its leadership after a restart
+            // (`start::consensus`).
             peers.local().leader_contact.record_own_leadership();
             let is_joint = membership.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
@@ -102,7 +104,8 @@ async fn watch_membership(leader: &Router) {
     }
 }
 
-/// Notes when this node is elected. [`watch_membership`] would be late: it may wait for seconds.
+/// Notes when this node is elected. This is a loop of its own, because [`watch_membership`] may wait
+/// for seconds while it completes a change, and would notice the election late.
 async fn record_elections(context: &Context) {
     let contact = &context.peers.local().leader_contact;
     let mut changes = context.raft.server_metrics();

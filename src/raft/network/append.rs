@@ -4,10 +4,11 @@
 //! unanswered. It does not wait for the peer to accept the stream, either. So a heartbeat, which
 //! opens a stream of its own, takes only one round trip.
 //!
-//! openraft makes an append of whatever entries are there when the stream asks for one. Under an
-//! even load that is one append for each write, but openraft's follower reads only 64 ahead of its
-//! responses: it would store 64 entries for each sync, however many wait. So the leader's end paces
-//! the appends to a peer that answers slowly ([`AppendSender::pause`]), and they grow instead.
+//! openraft builds an append from whatever entries are waiting when the stream asks for the next
+//! append. Under an even load, that is one append for each write. But openraft's follower reads only 64
+//! appends ahead of its responses, so it would store only 64 entries for each sync, however many are
+//! waiting. Therefore the leader's end paces the appends to a peer that answers slowly
+//! ([`AppendSender::pause`]), and each append carries more entries instead.
 //!
 //! The leader's end runs in openraft's task, not in a task of its own. So once openraft drops the
 //! stream, no further append is taken from the input, and the next attempt gets the remaining ones.
@@ -45,9 +46,9 @@ use crate::store::disk_reserve::SpaceRequest;
 
 pub(crate) type Results<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
-/// So many unanswered appends are sent at once. Further ones are paced, to about as many in the time
-/// that a response takes. A response may take two syncs, and a backlog must clear: so this is well
-/// below the 64 that a follower reads ahead.
+/// How many appends may be unanswered before pacing begins. Further appends are spaced so that about
+/// this many are sent in the time that a response takes. A response may take two syncs, and a backlog
+/// must be able to clear, so this is well below the 64 appends that a follower reads ahead.
 const UNPACED_APPENDS: u32 = 16;
 
 /// The peer's responses.
@@ -160,10 +161,12 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             .deadline(self.last_progress, self.time_limit, bytes)
     }
 
-    /// Until when the next append waits, unless a response comes first.
+    /// The time until which the next append waits, unless a response comes first. `None` if the append
+    /// need not wait.
     ///
-    /// A mere limit on their number would send the appends in a burst, and then make entries wait
-    /// for a whole round trip. Pacing delays an entry by a small part of one.
+    /// A plain limit on the number of unanswered appends would send them in a burst, and then make
+    /// entries wait for a whole round trip. Pacing delays an entry by only a small part of a round
+    /// trip.
     fn pause(&self) -> Option<Instant> {
         let (oldest, newest) = (self.pending.front()?.sent, self.pending.back()?.sent);
         let is_paced = self.pending.len() >= UNPACED_APPENDS as usize;
@@ -233,7 +236,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 // openraft assumes that a follower never loses acknowledged entries, and would
                 // keep sending the entries after the lost ones for ever.
                 self.peers.check_conflict(id, pending.vote, at)?;
-                // The response carries no hint of where the logs part, so openraft searches.
+                // The response does not say where the two logs diverge, so openraft searches for that
+                // entry.
                 Err(AppendError::Conflict {
                     log_id: from_log_id(at),
                     hint: None,
@@ -251,14 +255,15 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
 /// While a cluster forms, sends the log's first entry along with an append that would follow it.
 ///
 /// Each initial member has written a first entry of its own. An append that only named the leader's
-/// would make it delete that entry, and with it the membership. If the leader failed then, no node
-/// could stand for election. With the entry included, the member replaces its own in one step.
+/// first entry as `prev` would make the member delete its own, and with it the membership. If the
+/// leader failed then, no node could stand for election. With the leader's entry included, the member
+/// replaces its own entry in one step.
 async fn include_first_entry(local: &LocalNode, append: &mut Append) {
     if append.prev.is_some_and(|prev| prev.index == 0)
         && local.cluster.is_provisional()
         && let Some((log, _)) = local.recorder.log_and_path.get().cloned()
         && let Ok(Ok(entries)) = blocking(move || log.read(0..1, u64::MAX)).await
-        // A leader that was deposed meanwhile may have its successor's entry.
+        // If this leader was deposed meanwhile, its log may begin with its successor's entry.
         && let Some(first) = entries.into_iter().find(|it| Some(it.log_id) == append.prev)
     {
         append.entries.insert(0, first);
@@ -272,7 +277,8 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     input: &mut Option<(S, mpsc::Sender<Bytes>)>,
     pause: Option<Instant>,
 ) -> Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)> {
-    // Even a timer that is already due may wait for its next millisecond.
+    // Do not sleep if the pause is over: even a timer that is already due may wait for the next
+    // millisecond.
     if let Some(end) = pause.filter(|end| *end > Instant::now()) {
         sleep_until(end).await;
     }

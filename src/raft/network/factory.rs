@@ -30,17 +30,20 @@ use crate::store::StorageError;
 use crate::telemetry::events;
 use crate::telemetry::storage_failure::Operation;
 
-/// The pause after a snapshot has found no room: openraft would ask for the next one at once.
+/// The pause after this node had no disk space to make a snapshot. Without the pause, openraft would
+/// ask for the next snapshot at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
 
 /// The minimum timeout for connecting to a peer. A heartbeat's own timeout may be too short for that.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
-/// How long a candidate waits for a vote, which the voter must sync first. The wait delays no later election.
+/// How long a candidate waits for a vote. The time is long because the voter must sync its vote first.
+/// The wait does not delay a later election.
 const VOTE_TIME: Duration = Duration::from_secs(30);
 
-/// A heartbeat is given up after so many intervals, because openraft sends no other until then. A follower
-/// whose disk hangs before its vote is durable never responds, and would take its leader for dead.
+/// After how many heartbeat intervals an unanswered heartbeat is given up. openraft sends no other
+/// heartbeat to that follower until then. A follower whose disk hangs before its vote is durable does
+/// not respond, so without this limit it would get no more heartbeats, and take its leader for dead.
 const HEARTBEAT_INTERVALS: u32 = 4;
 
 /// Creates openraft's clients for peers.
@@ -182,7 +185,8 @@ impl RaftNetworkV2<Types> for Peer {
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
-            // Heartbeats keep the shared connection open too, because reads use it.
+            // Open the shared connection even for a heartbeat, which has its own connection. Reads
+            // query the voters over the shared connection, and only if it is open already.
             let mut link = self.link(&option).await?;
             let mut time_limit = APPEND_TIME;
             if let Some(separate) = &mut self.heartbeat_link {

@@ -31,12 +31,14 @@ pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 pub(crate) const COPY: &str = "/aspen.Peer/Copy";
 /// A read of keys that a corrupt member forwards, with one response.
 pub(crate) const READ: &str = "/aspen.Peer/Read";
-/// The question for a member's settings, with one response. The member reads the whole message and ignores
-/// it, which `probe` relies on.
+/// Asks for a member's settings, with one response. The member reads the whole request and ignores its
+/// content, which `probe` relies on.
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
-/// The question for the fingerprints of a member's tokens: the key for them, with one response.
+/// Asks for the fingerprints of a member's tokens, with one response. The request is the key with which
+/// to compute the fingerprints.
 pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
-/// The question for a member's progress: whether to add whom it reaches, with one response.
+/// Asks for a member's progress, with one response. The request is a flag that says whether the report
+/// should also list the voters that the member reaches.
 pub(crate) const REPORT: &str = "/aspen.Peer/Report";
 /// The stream of empty messages with which both ends report that data arrives: see `keep_alive`.
 pub(crate) const RECEIPTS: &str = "/aspen.Peer/Receipts";

@@ -1,6 +1,6 @@
 //! The handshake: the first messages on a connection, sent inside TLS (`tls`).
 //!
-//! 1. The connecting node sends [`Hello`]: its cluster, its id, the node that it wants to reach,
+//! 1. The connecting node sends [`Hello`]: its cluster, its ID, the node that it wants to reach,
 //!    and which process it is.
 //! 2. The listening node checks the hello against the certificate and its own records, and answers
 //!    with a [`Verdict`]. Requests may follow.
@@ -36,7 +36,7 @@ use crate::raft::identity::predecessors::replaced_message;
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
 /// The maximum number of characters that [`sanitize`] keeps of a text from a peer. Every
-/// reason that a node sends must fit, with any node id.
+/// reason that a node sends must fit, with any node ID.
 const MAX_REASON_CHARS: usize = 500;
 /// The timeout for the TCP connection. It is a little shorter than `CONNECT_TIME`: see [`connect`].
 const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
@@ -111,8 +111,9 @@ pub(crate) async fn connect(
     connected.map_err(HandshakeError::Connect)
 }
 
-/// A peer that refuses this node's certificate sends a TLS alert and closes. The first write may then fail,
-/// but the alert has the reason, and can still be read.
+/// Writes the first message on a connection. A peer that refuses this node's certificate sends a TLS
+/// alert and closes the connection, so this write may fail. The alert has the reason and can still be
+/// read, so it is returned instead of the write's error.
 async fn write_first<T: Serialize>(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     message: &T,
@@ -131,7 +132,7 @@ async fn write_first<T: Serialize>(
 
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
 /// protocol version. Fences this node if the peer says so. For [`Purpose::Requests`], also checks and
-/// records the peer's identity and the cluster id.
+/// records the peer's identity and the cluster ID.
 pub(crate) async fn initiate<S>(
     stream: &mut S,
     local: &LocalNode,
@@ -176,7 +177,7 @@ where
         }
         Verdict::Replaced(successor) => {
             let reason = sanitize(&replaced_message(to, &successor));
-            // Only a member's place can be taken.
+            // Believe this only from a member: a recovery replaces a cluster by taking a member's place.
             if local.cluster.is_member(to) {
                 local.cluster.supersede(&reason);
             }

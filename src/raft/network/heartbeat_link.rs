@@ -19,8 +19,9 @@ pub(super) enum HeartbeatLink {
 }
 
 impl HeartbeatLink {
-    /// Never waits: until the connection is open, heartbeats use the shared one. So a failure needs no
-    /// report, either.
+    /// The connection for heartbeats, if it is open; otherwise starts to connect in the background.
+    /// Never waits: until this connection is open, heartbeats use the shared connection. So a failure
+    /// to connect need not be reported, either.
     pub(super) fn get(&mut self, peers: &Peers, id: u64, fallback_address: &str) -> Option<Link> {
         if let Self::Connecting(attempt) = self {
             let opened = attempt.now_or_never()?.ok().flatten();
@@ -41,7 +42,8 @@ async fn connect(peers: Peers, id: u64, address: String) -> Option<OpenConnectio
     if let Ok(open) = peers.dial(id, &address).await {
         return Some(open);
     }
-    // Reads can cause thousands of heartbeats a second, and each would try again.
+    // Delay the next attempt. Reads can cause thousands of heartbeats a second, and each would try to
+    // connect again.
     sleep(CONNECT_TIME).await;
     None
 }

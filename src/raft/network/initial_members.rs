@@ -11,7 +11,7 @@ use super::peer_connections::Peers;
 use crate::protocol::peer::Purpose;
 
 impl Peers {
-    /// The id of a node in `members` that answers and belongs to another cluster, if there is one.
+    /// The ID of a node in `members` that answers and belongs to another cluster, if there is one.
     pub(crate) async fn member_of_other_cluster(
         &self,
         members: &BTreeMap<u64, String>,

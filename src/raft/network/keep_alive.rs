@@ -1,8 +1,10 @@
-//! Tells a slow connection from a dead one: a connection fails only when no byte has arrived for 6 s.
+//! Distinguishes a slow connection from a dead one: a connection fails only when no byte has arrived
+//! for 6 s.
 //!
 //! On an idle connection, HTTP/2's pings provide those bytes. But a ping waits behind the data in all
-//! buffers along the path, so its own timeout would close a slow link. Therefore the end at which data
-//! arrives sends *receipts*: empty messages on a stream of their own.
+//! buffers along the path, so a timeout on pings would close a slow link. Therefore the end that
+//! receives data sends *receipts*, empty messages on a stream of their own, which show the sender that
+//! the connection is alive.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -26,19 +28,21 @@ use super::transport::tcp::Connection;
 /// A ping is sent when no frame has arrived on a connection for this long.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// hyper sends no pings without a timeout, so it gets one that does not matter.
+/// hyper sends pings only with a timeout. This timeout is so long that it never matters.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The interval of receipts, and of the checks for silence.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Silence is counted in ticks, so that a pause of this process is not blamed on the peer.
+/// After how many ticks without a byte the connection fails. Silence is counted in ticks and not by the
+/// clock, so that a pause of this process is not blamed on the peer.
 const MAX_SILENT_TICKS: u32 = 12;
 
 /// The most that is read in one tick while a write is blocked.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
-/// Makes `stream` fail when its peer is silent. This belongs below TLS, which passes on only whole records.
+/// Wraps `stream` so that it fails when the peer is silent. The wrapper belongs below TLS, because TLS
+/// passes on only whole records, and would hide bytes that arrive slowly.
 pub(crate) fn monitor(stream: Box<dyn Connection>) -> (Box<dyn Connection>, Receipts) {
     let receipts = Receipts::default();
     let mut ticks = interval(TICK);
@@ -56,11 +60,13 @@ pub(crate) fn monitor(stream: Box<dyn Connection>) -> (Box<dyn Connection>, Rece
 /// The receipts that one end of a connection sends; a cheap handle.
 #[derive(Clone, Default)]
 pub(crate) struct Receipts {
+    /// Whether data has arrived since the last receipt was sent.
     is_due: Arc<AtomicBool>,
 }
 
 impl Receipts {
-    /// The client's end. An open stream keeps its connection open, so it ends with the last of `users`.
+    /// Sends and receives receipts on the client's end. An open stream keeps its connection open, so
+    /// the stream ends when the last receiver of `users`, and so the last `Link`, is dropped.
     pub(super) async fn exchange(self, http: Http2, traffic: Traffic, users: watch::Sender<()>) {
         let unused = async move { users.closed().await };
         let outgoing = self.outgoing().take_until(unused);
@@ -69,7 +75,7 @@ impl Receipts {
         }
     }
 
-    /// The server's end.
+    /// Sends and receives receipts on the server's end.
     pub(crate) fn respond(
         self,
         incoming: Streaming<Bytes>,
@@ -91,13 +97,15 @@ impl Receipts {
     }
 }
 
-/// A receipt shows that data still flows after this node has written its last byte.
+/// Counts each of the peer's receipts as traffic. A receipt shows that data is still on its way to the
+/// peer, even after this node has written its last byte.
 async fn record(mut receipts: Streaming<Bytes>, traffic: Traffic) {
     while let Ok(Some(_)) = receipts.message().await {
         traffic.record_data();
     }
 }
 
+/// A connection whose reads and writes fail once the peer has been silent for too long.
 struct Monitored {
     stream: Box<dyn Connection>,
     receipts: Receipts,
@@ -121,7 +129,8 @@ impl Monitored {
         result
     }
 
-    /// For a read or write that is blocked: stays pending, or fails.
+    /// Called when a read or write is blocked. Stays pending, or fails if the peer has been silent for
+    /// too long.
     fn poll_silence<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         while self.ticks.poll_tick(cx).is_ready() {
             self.silent_ticks += 1;
@@ -135,7 +144,9 @@ impl Monitored {
         Poll::Pending
     }
 
-    /// h2 reads nothing while it cannot write a ping or its response, so receipts may be waiting.
+    /// Reads into `unread`, to find out whether the peer is really silent. h2 reads nothing while it
+    /// cannot write a ping or the response to a ping, so the peer's receipts may be waiting in the
+    /// socket.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut bytes = vec![0; READ_AHEAD_BYTES];
         let mut buffer = ReadBuf::new(&mut bytes);

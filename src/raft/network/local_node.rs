@@ -1,4 +1,4 @@
-//! This node as its peers know it: its id and its process, with the parts that every connection
+//! This node as its peers know it: its ID and its process, with the parts that every connection
 //! needs.
 
 #[cfg(test)]
@@ -36,12 +36,14 @@ pub(crate) struct LocalNode {
     pub(crate) history: Vec<u64>,
     pub(crate) connector: Connector,
     pub(crate) cluster: Arc<ClusterView>,
+    /// The identities of the peers that this node has met.
     pub(crate) known: KnownPeers,
     pub(crate) predecessors: Predecessors,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) leader_contact: LeaderContact,
     /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
+    /// Limits the log lines about refused peers and messages.
     pub(crate) refusals: Refusals,
     pub(crate) http: HttpAddresses,
 }

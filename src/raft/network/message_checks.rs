@@ -33,7 +33,7 @@ pub(crate) fn implausible(raft: &Raft, vote: &Vote, last: Option<LogId>) -> Opti
 /// The vote to pass to openraft when a peer has `answered` with a higher vote than this leader
 /// `sent`.
 ///
-/// A second process with this node's id, on a copy of its data, may have asked for votes in a later
+/// A second process with this node's ID, on a copy of its data, may have asked for votes in a later
 /// term. The peer's vote then names this node. openraft would take that vote for its own, and keep
 /// leading in the earlier term. So the vote is changed to name node 0, which does not exist. That
 /// makes openraft step down.
@@ -50,7 +50,7 @@ pub(crate) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
 }
 
 /// Whether a leader's `vote` is lower than this node's, so that openraft refuses its appends. The
-/// node id is compared, too, because openraft allows several leaders in one term, ordered by id.
+/// node ID is compared, too, because openraft allows several leaders in one term, ordered by ID.
 pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
     let own = to_vote(&raft.metrics().borrow_watched().vote);
     (vote.term, vote.node_id) < (own.term, own.node_id)
@@ -61,7 +61,8 @@ pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
 /// An elected leader has every committed entry, unless a member was restored from an older copy and
 /// has forgotten entries. openraft assumes that this never happens.
 pub(crate) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
-    // Read the applied entry before `is_outdated` reads the vote, so that the vote is not older.
+    // Read the applied entry before `is_outdated` reads this node's vote, so that the vote is at least
+    // as recent as the entry.
     let applied = raft.metrics().borrow_watched().last_applied;
     let applied = applied.as_ref().map(to_log_id)?;
     if is_outdated(raft, &append.vote) {
@@ -69,7 +70,7 @@ pub(crate) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
     }
     let entries = append.entries.iter().map(|entry| entry.log_id);
     let log_ids = append.prev.into_iter().chain(entries);
-    // Of the log ids in the append, take the last one at or before the applied index. Terms never
+    // Of the log IDs in the append, take the last one at or before the applied index. Terms never
     // decrease in a log, so it is enough to compare that one.
     let last = log_ids.take_while(|id| id.index <= applied.index).last()?;
     let leader_of = |id: LogId| (id.term, id.node_id);
@@ -77,10 +78,10 @@ pub(crate) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
     (is_other || leader_of(last) > leader_of(applied)).then_some(applied)
 }
 
-/// A write in the append that this node already has, with the same log id but different content.
+/// A write in the append that this node already has, with the same log ID but different content.
 ///
 /// A leader never writes two entries at one index. But if its virtual machine is rolled back
-/// together with its memory, it forgets its latest entries and reuses their log ids. openraft would
+/// together with its memory, it forgets its latest entries and reuses their log IDs. openraft would
 /// take the new entries for the old ones. Only entries that are still in memory are compared. That
 /// is enough, because the other nodes soon elect another leader.
 pub(crate) fn rewritten_entry(log: &Log, append: &Append) -> Option<LogId> {

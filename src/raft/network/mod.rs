@@ -1,6 +1,33 @@
-//! The protocol between nodes: gRPC frames over HTTP/2 and TCP. The messages are encoded as
-//! [`wire::peer`](crate::protocol::peer) describes.
-//! It uses `disk`, `identity` and `store`.
+//! The protocol between nodes, and the connections that this node opens to its peers.
+//!
+//! A connection is TCP, then TLS if that is configured, then a handshake in which both nodes identify
+//! themselves, and then gRPC frames over HTTP/2. The messages are encoded as [`crate::protocol::peer`]
+//! describes. Requests to a peer share one connection; only heartbeats, snapshots and probes get their
+//! own. `server` has the listening side.
+//!
+//! Connections:
+//!
+//! - `transport`: byte streams, with TCP and TLS.
+//! - `local_node`: this node's identity, and the state that all its connections share.
+//! - `handshake`: the connecting side of the handshake, and the framing of its messages.
+//! - `initial_members`: the handshakes with the nodes that form a cluster.
+//! - `peer_connections`: opens, shares and reopens the connection to each peer.
+//! - `heartbeat_link`: the leader's separate connection for heartbeats.
+//! - `grpc`: the request paths, and gRPC with raw bytes as messages.
+//!
+//! Raft's messages:
+//!
+//! - `factory`: implements openraft's network traits.
+//! - `append`: both ends of the stream of appends.
+//! - `message_checks`: finds messages that are implausible or would undo applied entries.
+//!
+//! Failures:
+//!
+//! - `peer_error`: why a request failed, and whether the peer may have processed it.
+//! - `keep_alive`: closes dead connections.
+//! - `traffic`: extends the timeout of a large message while data flows.
+//! - `probe`: tests whether full-size packets reach a peer.
+//! - `reachability`, `refusal_log`: limit the log lines about unreachable and refused peers.
 //!
 //! Invariants:
 //!

@@ -43,7 +43,7 @@ const MAX_VOTE_QUERIES: usize = 64;
 /// How long requests in flight may continue after their peer is no longer accepted.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// The highest protocol of all releases from 0.3.0 to 1.0.0.
+/// The highest version of the peer protocol that the releases from 0.3.0 to 1.0.0 speak.
 const PROTOCOL_OF_1_0: u32 = 4;
 
 /// A connection to a peer; a cheap handle.
@@ -55,7 +55,7 @@ pub(crate) struct Link {
     /// One permit for each pending vote query.
     vote_queries: Arc<Semaphore>,
     traffic: Traffic,
-    /// The exchange of receipts ends when the last clone is dropped.
+    /// Keeps the stream of receipts (`keep_alive`) open until the last clone of this link is dropped.
     _in_use: watch::Receiver<()>,
 }
 
@@ -121,8 +121,9 @@ impl Link {
         self.protocol
     }
 
-    /// The handshake does not tell such a peer from one of 1.0.0. But it knows no request for a
-    /// [`Report`], so this node would take it for a member that never answers.
+    /// Whether the peer runs a release before 1.0.0. The handshake does not distinguish such a release
+    /// from 1.0.0, but it does not implement the request for a [`Report`]. It must be refused, or this
+    /// node would take it for a member that never answers.
     async fn is_before_1_0(&self) -> bool {
         if self.protocol > PROTOCOL_OF_1_0 {
             return false;
@@ -159,7 +160,7 @@ impl Link {
     }
 }
 
-/// The other nodes; a cheap handle.
+/// This node's connections to the other nodes; a cheap handle.
 #[derive(Clone)]
 pub(crate) struct Peers(Arc<PeerConnections>);
 
@@ -180,7 +181,8 @@ struct PeerConnections {
 #[derive(Default)]
 struct Slot {
     open: Option<OpenConnection>,
-    /// When the last failed attempt ended, and its error. Callers that waited for it get the error.
+    /// When the last failed attempt ended, and its error. Callers that were waiting for that attempt
+    /// get this error, and do not try again.
     failed: Option<(Instant, PeerError)>,
 }
 
@@ -188,7 +190,7 @@ struct Slot {
 pub(super) struct OpenConnection {
     address: String,
     link: Link,
-    /// Set when no further requests may be sent on it.
+    /// Set when the peer is no longer accepted, so that no further request is sent on this connection.
     closed: Arc<AtomicBool>,
 }
 
@@ -228,7 +230,7 @@ impl Peers {
         self.0.replication_stall.lock().clone()
     }
 
-    /// Returns the previous value.
+    /// Sets the reason that [`Self::replication_stall`] returns. Returns the previous reason.
     pub(crate) fn replace_replication_stall(&self, reason: Option<String>) -> Option<String> {
         std::mem::replace(&mut self.0.replication_stall.lock(), reason)
     }
@@ -358,7 +360,7 @@ impl Peers {
         Ok(self.connect(id, &address).await?.link)
     }
 
-    /// A new connection for a probe, whose failure is not logged.
+    /// Opens a separate connection for `probe`. A failure to connect is not logged.
     pub(crate) async fn new_link(&self, id: u64) -> Option<Link> {
         let address = self.address(id, "");
         Some(self.dial(id, &address).await.ok()?.link)

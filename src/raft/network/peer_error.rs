@@ -15,7 +15,7 @@ use crate::raft::types::Types;
 /// Why a request to a peer failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum PeerError {
-    /// A defect of this node: the message was not sent.
+    /// The message could not be encoded, which is a bug in this node. Nothing was sent.
     #[error("this node cannot encode a message for node {id}: {what}")]
     NotEncoded { id: u64, what: String },
     /// There is no connection: nothing was sent.

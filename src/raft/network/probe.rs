@@ -10,18 +10,20 @@ use super::grpc::SETTINGS;
 use super::{CONNECT_TIME, PeerError, Peers};
 use crate::protocol::peer::{Call, PeerResponse};
 
-/// More than a jumbo frame, and less than a second on the slowest supported link.
+/// The size of the large message: more than a jumbo frame, but sent in less than a second on the
+/// slowest supported link.
 const PADDING_BYTES: usize = 10_000;
 
-/// How long the padding may take. All voters are probed at once, and may share that link.
+/// How long the large message may take. All voters are probed at once, and may share a slow link.
 const PADDING_TIME: Duration = Duration::from_secs(4);
 
 /// Whether a large message reaches node `id`; `None` if even a small one fails. The response
 /// does not wait for the peer's disk.
 pub(crate) async fn gets_large_packets(peers: &Peers, id: u64) -> Option<bool> {
-    // On the shared connection, everything waits behind the first lost packet.
+    // Use a new connection. On the shared connection, everything waits behind the first lost packet.
     let link = peers.new_link(id).await?;
-    // A fenced peer, or one that has removed this node, has no say.
+    // Send a small message first. A peer that is fenced, or that has removed this node, refuses it, and
+    // then the probe has no result.
     let Ok(PeerResponse::Disk { .. }) = link.call(&Call::Disk, CONNECT_TIME).await else {
         return None;
     };

@@ -1,7 +1,8 @@
-//! Timeouts for large messages, which run only while no data flows between this node and its peers.
+//! Timeouts for large messages. Such a timeout counts only from the last time that data flowed between
+//! this node and any peer, so that a slow transfer does not time out.
 //!
-//! One clock serves all peers, because a write waits for transfers on several connections. `keep_alive`
-//! closes a dead connection, however busy the others are.
+//! That time is kept for all peers together, because a write waits for transfers on several
+//! connections. `keep_alive` closes a dead connection, however busy the other connections are.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use tokio_util::io::{InspectReader, InspectWriter};
 use super::transport::tcp::Connection;
 use crate::raft::membership::limits::MAX_VOTERS;
 
-/// A read or write of this size is part of a transfer. Heartbeats and pings are smaller, and a full packet
-/// is larger.
+/// A read or write of at least this size counts as flowing data. Heartbeats and pings are smaller, and
+/// a full packet is larger.
 pub(super) const DATA_BYTES: usize = 1000;
 
 /// The slowest supported link of a node: 128 kbit/s.
@@ -24,8 +25,8 @@ const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
 /// How often a write may cross the leader's link: once when it is forwarded, and once for each other voter.
 const MAX_COPIES: u64 = MAX_VOTERS as u64;
 
-/// The most time that a message of so many `bytes` gets beyond its usual timeout, so that unrelated traffic
-/// cannot prolong a wait for ever. It is zero for a small message.
+/// The longest extension of the timeout for a message of this many `bytes`. The limit keeps unrelated
+/// traffic from prolonging a wait for ever. It is zero for a small message.
 pub(crate) fn longest_transfer(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND * MAX_COPIES)
 }
@@ -35,7 +36,7 @@ pub(crate) fn longest_transfer(bytes: usize) -> Duration {
 pub(crate) struct Traffic(Arc<Mutex<Option<Instant>>>);
 
 impl Traffic {
-    /// Counts what `stream` reads and writes.
+    /// Wraps `stream` so that its large reads and writes count as flowing data.
     pub(crate) fn observe<S: Connection>(&self, stream: S) -> impl Connection + use<S> {
         let traffic = self.clone();
         let record = move |bytes: &[u8]| {

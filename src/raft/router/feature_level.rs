@@ -1,5 +1,5 @@
-//! Raises the cluster's feature level when a write first needs it (`model::compatibility`). Until
-//! then, the members can go back to the release before.
+//! Raises the cluster's feature level when a write first needs it (`model::compatibility`). Until then,
+//! the members can be rolled back to the previous release.
 //!
 //! The leader knows each member's highest level from the last handshake with that member. A member
 //! may be downgraded between that handshake and the raise. Its later handshakes are then refused,
@@ -19,8 +19,8 @@ use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::types::RaftMembership;
 use crate::raft::{CommandError, RequestError};
 
-/// The members, learners included, that are not known to read `level`. Empty if this release does
-/// not read it either.
+/// The members, learners included, that keep the cluster from using `level`, because they are not known
+/// to read it. Empty if this release does not read `level` either.
 pub(crate) fn waits_for(local: &LocalNode, members: &RaftMembership, level: u32) -> Vec<u64> {
     if level > compatibility::feature_level() {
         return Vec::new();

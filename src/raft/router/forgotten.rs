@@ -1,11 +1,13 @@
-//! Keeps an idempotent write out of the log if the cluster may have forgotten an earlier copy of it.
+//! Keeps an idempotent write out of the log if the cluster may have forgotten an earlier attempt of it.
 //!
-//! Such a write comes with an index, `after`, that was committed before its first copy was sent. Any
-//! copy that was applied has a later index. So the write may enter the log if all records after that
-//! index will still exist when it is applied. Otherwise only its own record can answer it.
+//! The state machine recognizes a repeated write by its idempotency record, but keeps only the latest
+//! records (`model::idempotency`). So a write comes with an index, `after`, that was committed before
+//! its first attempt was sent. Any attempt that was applied has a later index. The write may enter the
+//! log if all records after that index will still exist when it is applied. Otherwise the write is
+//! answered from its own record if that exists, and else refused.
 //!
 //! The leader decides this, because only it knows which entries precede the write. No clock is
-//! involved, so it does not matter where a copy has waited, or for how long.
+//! involved, so it does not matter where an attempt has waited, or for how long.
 
 use tokio::time::timeout;
 
@@ -56,7 +58,8 @@ impl Router {
         appended.saturating_add(idempotency::concurrent_writes())
     }
 
-    /// The result of `write`, or `None` if it may enter the log.
+    /// Looks `write` up in the idempotency records. Returns its recorded result or a refusal, or `None`
+    /// if the write may enter the log.
     async fn consult_records(&self, write: &Idempotent, after: u64) -> Option<WriteResult> {
         if let Some(refusal) = self.write_refusal() {
             return Some(refusal);

@@ -87,13 +87,14 @@ impl Router {
         }
     }
 
-    /// Asks the node at `peer` whether it can be member `id`. Returns whether it answered: a learner
-    /// may be added, and an address changed, before the node runs there.
+    /// Checks whether the node at `peer` can be member `id`. Returns whether the node answered. It does
+    /// not always have to: a learner may be added, and an address changed, before the node runs there.
     ///
-    /// Refuses a node if an earlier one had the same id and other data. Members that knew the
-    /// earlier node would never accept the new one, and would wait for it. So a former member must
-    /// answer. A leader has no record of itself: unless it finds itself at its new address, it hands
-    /// leadership over, and the next leader checks.
+    /// Refuses the node if an earlier node had the same ID and other data. Members that knew the
+    /// earlier node would never accept the new node, and would wait for it. So a node with the ID of a
+    /// former member must answer. A leader has no record of its own identity. If its own address is to
+    /// change and it does not find itself at the new address, it transfers leadership, and the next
+    /// leader does the check.
     async fn check_node(&self, id: u64, peer: &str, voter: bool) -> Result<bool, CommandRefusal> {
         let (raft, local) = (&self.context.raft, self.context.peers.local());
         let identify = self.context.peers.identify_at(id, peer);
@@ -108,7 +109,7 @@ impl Router {
             return Err(CommandRefusal::NotLeader);
         }
         let refused = |reason: String| Err(CommandRefusal::Refused(reason));
-        // Until the cluster has agreed on its id, every joining node refuses.
+        // Until the cluster has agreed on its ID, every joining node refuses the handshake.
         let was_provisional = local.cluster.is_provisional();
         let error = match identify.await {
             Ok(found)
@@ -130,7 +131,7 @@ impl Router {
             },
             Err(error) => error,
         };
-        // If the change is impossible anyway, the operator need not repair the node first.
+        // Report an impossible change first, so that the operator does not fix the node in vain.
         change::check_member(
             &leadership_transfer::leader_metrics(raft)?,
             id,

@@ -1,9 +1,19 @@
-//! Requests to the leader, whether that is this node or another.
-//! It uses `leader` and the modules before that.
+//! Routes requests to the leader, whether that is this node or another.
 //!
-//! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
-//! is idempotent. The caller sets how long a request waits for a leader to be elected. `requester`
-//! and `forgotten` keep a late copy of a write out of the log.
+//! A client may send any request to any node. The [`Router`] carries the request out if this node
+//! leads, and otherwise forwards it to the leader. While there is no leader, the request waits for one,
+//! for as long as the caller allows. Reads are answered from the local state machine; the leader only
+//! says which entry has to be applied first.
+//!
+//! - `write_batcher`: groups writes, and proposes or forwards them.
+//! - `requester`: drops a write whose client may have given up.
+//! - `forgotten`: refuses an idempotent write if the record of an earlier attempt may be gone.
+//! - `feature_level`: raises the cluster's feature level when a write first needs it.
+//! - `read_batcher`: groups reads of single keys.
+//! - `read_index`: finds the entry that has to be applied before a read.
+//! - `forward_command`: has the leader carry out the commands of operators.
+//!
+//! A write is retried only if it certainly had no effect, or if it is idempotent.
 //!
 //! The leader confirms reads (`read_index`) in one of two ways:
 //!
@@ -61,11 +71,12 @@ use crate::protocol::write_result::WriteResult;
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// With faster syncs, a probe of readiness has the time to wait for two.
+/// A readiness probe waits for this node to apply the read index, unless a sync of the log takes at
+/// least this long. With faster syncs, the probe has enough time to wait for two of them.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// Rounds for listings and watches at a time. Each may call every voter, and a thousand at once
-/// would delay the heartbeats.
+/// How many rounds for listings and watches may run at a time. Each round may call every voter, and a
+/// thousand rounds at once would delay the heartbeats.
 const MAX_SHARED_ROUNDS: usize = 16;
 
 /// How a read is confirmed; see the module documentation.
@@ -91,7 +102,7 @@ pub(crate) struct Router {
     membership_change: Arc<tokio::sync::Mutex<()>>,
     /// The start time of the last round that a majority confirmed and whose index is applied here.
     last_confirmed_round: Arc<Mutex<Option<Instant>>>,
-    /// See [`Self::confirm_shared`].
+    /// One permit for each round of [`Self::confirm_shared`] that may run at a time.
     shared_rounds: Arc<Semaphore>,
     /// How long this node, as the leader, last waited for a majority to confirm a read.
     round_trip: Arc<Mutex<Duration>>,
@@ -141,7 +152,8 @@ impl Router {
         let bytes = request.bytes();
         // After an unconfirmed attempt, a later refusal does not prove that nothing was done.
         let mut unconfirmed = false;
-        // The attempts of this node need an `after` too, if the client has sent none.
+        // If the client has sent no `after` (see `forgotten`), this node's own retries still need one.
+        // The index of its last entry serves as that.
         let has_own_after = idempotent && requester.after.is_none();
         if has_own_after {
             requester.after = Some(self.last_log_index());
@@ -183,7 +195,8 @@ impl Router {
             let time_left = match result {
                 WriteResult::Written { index, outcome } => return AppliedWrite::of(index, outcome),
                 WriteResult::Forgotten if unconfirmed => return Err(RequestError::Unconfirmed),
-                // This node's log is far behind, and none of its attempts has had an effect.
+                // The `after` that this node chose is too old, because its log is far behind. No
+                // attempt has had an effect yet, so try again without an `after`.
                 WriteResult::Forgotten if has_own_after && requester.after.take().is_some() => {
                     continue;
                 }
@@ -225,7 +238,8 @@ impl Router {
         let age = || self.last_confirmed_round.lock().map(|at| at.elapsed());
         let cluster = &self.context.peers.local().cluster;
         match consistency {
-            // A fenced node gets no confirmation, so the read fails with the reason.
+            // A superseded node must not answer even a stale read. It is fenced and gets no
+            // confirmation, so asking for one makes the read fail with the reason.
             Consistency::Stale | Consistency::Bounded(_) if cluster.is_superseded() => {
                 Some(Confirmation::Majority)
             }
@@ -310,7 +324,9 @@ impl Router {
         confirmed.unwrap_or(Err(RequestError::Timeout))
     }
 
-    /// Like [`Self::confirm`], but fails in an outage, and does not wait for a slow sync of this node.
+    /// Confirms a read for a readiness probe. Unlike [`Self::confirm`], it does not wait for a leader
+    /// to be elected, and it fails if the leader reports an outage. It also succeeds if this node knows
+    /// the read index to be committed and only waits for a slow sync of its own log.
     pub(super) async fn confirm_ready(&self) -> Result<(), RequestError> {
         let upto = self
             .ask_for_read_index(Confirmation::Majority, REQUEST_TIME)
@@ -346,8 +362,9 @@ impl Router {
         }
     }
 
-    /// Like [`Self::confirm`], for the requests of clients that `read_batcher` does not group. Those
-    /// that have to wait are all confirmed by the first round that begins after them.
+    /// Like [`Self::confirm`], for the client requests that `read_batcher` does not group. At most
+    /// [`MAX_SHARED_ROUNDS`] of them run a round at a time. A request that had to wait for a slot needs
+    /// no round of its own if a round that began after its arrival has been confirmed meanwhile.
     pub(super) async fn confirm_shared(
         &self,
         confirmation: Confirmation,
@@ -361,7 +378,8 @@ impl Router {
         if *self.last_confirmed_round.lock() > Some(began) {
             return Ok(());
         }
-        // A lease would not count as a round for the others.
+        // Ask a majority even for a lease read, because only such a round also confirms the other
+        // waiting requests.
         let time_left = LEADER_WAIT_LIMIT.saturating_sub(began.elapsed());
         self.confirm(Confirmation::Majority, time_left).await
     }
@@ -393,7 +411,8 @@ impl Router {
         let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            // A fenced node that is alone would go on leading.
+            // A fenced node routes nothing. If it is the only member, openraft still reports it as the
+            // leader.
             _ if self.context.peers.local().cluster.fenced().is_some() => Route::Unknown,
             None => Route::Unknown,
             Some(id) if id == metrics.id => Route::Me,
@@ -454,7 +473,8 @@ impl Router {
     /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect,
     /// so that the next leader can be asked. After an error, the call may have taken effect.
     ///
-    /// `call` runs once there is a connection, and gets its protocol. It may decide to send nothing.
+    /// `call` builds the message once there is a connection, and gets that connection's protocol
+    /// version. If it returns `None`, nothing is sent.
     async fn forward(
         &self,
         id: u64,
@@ -504,7 +524,8 @@ impl Router {
         upto: LogId,
         time_limit: Duration,
     ) -> Result<(), RequestError> {
-        // The start has applied all that precedes its resume entry.
+        // The resume entry changes no data, and the start has applied every entry before it
+        // (`start::only_voter`).
         if self.context.shared.run.resume_index() == Some(upto.index) {
             return Ok(());
         }

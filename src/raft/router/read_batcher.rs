@@ -22,10 +22,11 @@ use crate::telemetry::storage_failure::Operation;
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
 
-/// How often a round lets the other tasks run before it asks other nodes, at most.
+/// How many times a round yields at most, so that more reads can join it before it asks other nodes.
 const MAX_YIELDS: usize = 8;
 
-/// `None` if the key needs a check of all rows first, for which no round waits.
+/// `Ok(None)` if the key cannot be read until all rows have been checked. A round does not wait for
+/// that check, so the caller has to read the key in another way.
 type ReadResult = Result<Option<KeyAt>, RequestError>;
 
 struct PendingRead {
@@ -33,7 +34,7 @@ struct PendingRead {
     response: oneshot::Sender<ReadResult>,
 }
 
-/// The state machine to read from, and the condition that tracks whether a read hangs.
+/// The state machine to read from, and the node's shared state, which tracks hanging reads and corruption.
 #[derive(Clone)]
 struct Store {
     state_machine: Arc<StateMachine>,
@@ -119,9 +120,9 @@ async fn serve(
     }
 }
 
-/// Yields, so that tasks that are about to queue a read can do so. A round that asks other nodes costs as
-/// much as many reads, so it yields again while more arrive. Any other round is cheap, and would only keep
-/// the reading thread idle.
+/// Yields, so that tasks that are about to queue a read can do so. A round that asks other nodes costs
+/// as much as many reads, so it yields again while more reads arrive. Any other round is cheap, and
+/// yields only once: waiting longer would only keep the reading thread idle.
 async fn let_reads_arrive(
     queue: &mpsc::UnboundedReceiver<PendingRead>,
     confirmation: Option<Confirmation>,
@@ -179,7 +180,7 @@ async fn respond(store: &Store, waiting: Vec<PendingRead>) {
                 keys.remove(0);
                 let _ = responses.remove(0).send(Ok(None));
             }
-            // A corrupt page fails only the keys that it holds.
+            // Read the keys one by one, so that a corrupt page fails only the keys that it holds.
             Err(error)
                 if (store.shared.corruption.note(&error)
                     || matches!(error, StorageError::Source(_)))

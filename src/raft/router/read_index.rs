@@ -47,7 +47,7 @@ const HEAD_START: Duration = Duration::from_millis(5);
 /// What a leader knows when a read has begun.
 struct LeaderView {
     /// The read index: the last committed entry, or the leader's first entry if that comes later.
-    /// So the term and the node id in it are always those of this leader.
+    /// So the term and the node ID in it are always those of this leader.
     upto: LogId,
     /// The voters. During a membership change there are two sets, the old and the new one.
     voters: Vec<BTreeSet<u64>>,
@@ -215,7 +215,7 @@ impl Router {
     }
 }
 
-/// A voter's id and its last vote; `None` if the voter does not report it.
+/// A voter's ID and its last vote; `None` if the voter does not report it.
 type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
 
 /// Asks a voter for its last vote, unless it has too many such queries pending.
@@ -263,7 +263,7 @@ mod tests {
         assert!(is_majority(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2, 4]));
     }
 
-    /// One term can have two leaders, the later of which has the greater id.
+    /// One term can have two leaders, the later of which has the greater ID.
     #[test]
     fn a_voter_that_voted_for_a_later_leader_does_not_agree() {
         let agrees = |term, node_id| {

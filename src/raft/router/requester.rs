@@ -1,8 +1,10 @@
-//! Who waits for a write, and whether the write has become stale.
+//! The client that waits for a write, and whether the write has become stale.
 //!
-//! A client that gives up on a node turns to another one, and goes on with later writes. Its first
-//! request must then not be applied after those. So a node asks [`Requester::is_stale`] whenever it
-//! is about to pass a write on, wherever that write has waited.
+//! A client that gives up on a node turns to another node, and goes on with later writes. Its abandoned
+//! request is *stale*, and must not be applied after those later writes. So a node asks
+//! [`Requester::is_stale`] whenever it is about to pass a write on, wherever that write has waited.
+//!
+//! A *pause* is a time in which this process stood still (`os::pauses`).
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use crate::os::pauses::{Moment, Pause};
 
 /// How long after a pause the node may still be reading requests that have waited in the kernel.
 const LONGEST_BACKLOG: Duration = Duration::from_secs(5);
-/// The usual time for that. It is less than the `Retry-After` of a refusal.
+/// How long that usually takes. This is less than the `Retry-After` of a refusal.
 const USUAL_BACKLOG: Duration = Duration::from_millis(500);
 
 /// The client of a write.
@@ -34,8 +36,8 @@ impl Requester {
         }
     }
 
-    /// Whether the client may have given up. After a long pause, an open connection proves nothing:
-    /// a proxy may hold it, or its end may have been lost while the machine stood still.
+    /// Whether the client may have given up. After a long pause, an open connection proves nothing: a
+    /// proxy may hold it open, or the client's close may have been lost while the machine stood still.
     pub(super) fn is_stale(&self) -> bool {
         let waited = self.arrived.until_now();
         if waited.has(Pause::Long, USUAL_BACKLOG) {
@@ -45,13 +47,14 @@ impl Requester {
         let may_be_late = follows_short_pause
             || waited.has(Pause::Brief, USUAL_BACKLOG)
             || waited.length() >= Pause::Brief.length();
-        // A busy node that is not behind saves the system call.
+        // The request has not waited long, so skip the system call that examines the socket.
         if !may_be_late {
             return false;
         }
         match self.socket.map(ClientSocket::client) {
             None | Some(ClientState::Waiting) => false,
-            // If the kernel has stood still too, it gets a request and a later close together.
+            // A client may close its sending side along with the request, and still wait. But if the
+            // kernel was paused too, the close of a client that gave up later looks the same.
             Some(ClientState::DoneSending) => follows_short_pause,
             Some(ClientState::Gone) => true,
         }

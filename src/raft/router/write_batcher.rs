@@ -32,10 +32,11 @@ const BATCH_BYTES: usize = 1 << 20;
 /// leader and one on a follower. The log can sync the writes of several messages together.
 const MAX_IN_FLIGHT: usize = 8;
 
-/// The first protocol with [`Call::WriteAfter`].
+/// The first version of the peer protocol that has [`Call::WriteAfter`].
 const AFTER_PROTOCOL: u32 = 5;
 
-/// How long after a pause a leader may still be reading writes that were forwarded before.
+/// How long after a pause of its process (`os::pauses`) a leader may still be reading writes that were
+/// forwarded before or during the pause.
 const FORWARDED_BACKLOG: Duration = Duration::from_millis(250);
 
 /// A write that waits to be sent.
@@ -69,7 +70,8 @@ impl Router {
         writes: Vec<(Request, Option<u64>)>,
         arrived: Moment,
     ) -> Vec<WriteResult> {
-        // Only the other node knows whether the clients still wait. If so, it sends the writes again.
+        // After a pause, these writes may be stale. Only the forwarding node knows whether their
+        // clients still wait, and `NotLeader` makes it check that and send the writes again.
         if arrived.until_now().has(Pause::Short, FORWARDED_BACKLOG) {
             return vec![WriteResult::NotLeader; writes.len()];
         }
@@ -108,7 +110,7 @@ impl Router {
         let space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
         let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
         let deadline = Instant::now() + SPACE_TIME;
-        // One round, unless the disk is nearly full or the state machine is corrupt.
+        // One iteration admits all writes, unless the disk is nearly full or the state machine is corrupt.
         while let Some(space_requests @ [_, ..]) = space_requests.get(results.len()..) {
             let corruption = &self.context.shared.corruption;
             let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
@@ -197,7 +199,7 @@ impl Router {
             }
             // Drop writes whose callers have given up and reported them as unconfirmed.
             queued.retain(|write| !write.result.is_closed());
-            // This result makes the caller check the write again, and refuse it.
+            // `NotLeader` makes `Router::write` try again, find the write stale, and refuse it.
             for stale in queued.extract_if(.., |write| write.requester.is_stale()) {
                 let _ = stale.result.send(WriteResult::NotLeader);
             }
@@ -262,7 +264,8 @@ impl Router {
     ) -> Vec<WriteResult> {
         let count = writes.len();
         let call = |protocol| {
-            // Connecting may have taken long. The writes that are not stale come back at once.
+            // Connecting may have taken long. If any write has become stale, send nothing: all writes
+            // get `NotLeader`, and the callers of the others queue them again.
             if writes.iter().any(|(_, requester)| requester.is_stale()) {
                 return None;
             }

@@ -1,6 +1,6 @@
 //! The listening side of the handshake: decides which peers are accepted.
 //!
-//! Both nodes print the reason for a refusal. So the reasons in this file name nodes by their ids:
+//! Both nodes print the reason for a refusal. So the reasons in this file name nodes by their IDs:
 //! "this node" would be ambiguous.
 
 use std::time::Duration;
@@ -86,11 +86,11 @@ where
     }
 }
 
-/// What both ends have in common.
+/// The protocol version and the cluster that both ends of a handshake have in common.
 struct Common {
     protocol: u32,
     cluster_id: String,
-    /// Whether the cluster has agreed on `cluster_id`. If not, the id is provisional.
+    /// Whether the cluster has agreed on `cluster_id`. If not, the ID is provisional.
     is_cluster_id_final: bool,
 }
 
@@ -168,9 +168,9 @@ where
         notify_fenced(peers, from, other);
         return Ok(Verdict::Barred(duplicate_message(from)));
     }
-    // An older copy that is `admitted` is not fenced: the cluster already works with it, and could
-    // stop without it (see `leader_contact`). If the copy tries to roll back applied entries,
-    // `message_checks` detects that.
+    // An older copy that is `admitted` is not fenced: the cluster already works with it, and could stop
+    // without it (see `liveness::leader_contact`). If the copy tries to roll back applied entries,
+    // `network::message_checks` detects that.
     if class == ProcessClass::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy_message(from)));
     }
@@ -256,7 +256,7 @@ fn check_hello(
             hello.to
         ));
     }
-    // A leader asks who listens at its own new address.
+    // A node may connect to itself in one case: a leader checks who listens at its own new address.
     let asks_itself = hello.purpose == Purpose::Identify && hello.process == local.process();
     if from == own && !asks_itself {
         return refused(format!(
@@ -295,7 +295,8 @@ fn check_hello(
     })
 }
 
-/// Whether the connecting node's cluster still lists this node, although this node has replaced it.
+/// Whether the connecting node belongs to a cluster that a recovery on this node has replaced, and that
+/// still lists this node as a member.
 fn is_from_predecessor(hello: &Hello, local: &LocalNode) -> bool {
     let [_, listed_at] = &hello.addresses;
     let own_address = local.cluster.address_of(local.id());
@@ -308,7 +309,8 @@ fn is_from_predecessor(hello: &Hello, local: &LocalNode) -> bool {
 
 /// Why one of the two nodes cannot read what the other's cluster writes, if so.
 fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
-    // A process has the highest level that it reads; a hello and a node have the level in use.
+    // `Process::feature_level` is the highest level that a process reads. The `feature_level` of a
+    // hello or of the cluster view is the level in use.
     let (our_max, their_max) = (local.process().feature_level, hello.process.feature_level);
     let (level_in_use, outdated_node, its_max) = if hello.feature_level > our_max {
         (hello.feature_level, local.id(), our_max)
@@ -324,15 +326,15 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
     })
 }
 
-/// Chooses between two different cluster ids. Two nodes of one cluster can have different ids while
-/// at least one of them does not know an agreed id yet.
+/// Chooses between two different cluster IDs. Two nodes of one cluster can have different IDs while
+/// at least one of them does not know an agreed ID yet.
 ///
-/// Until it knows the agreed id, a node derives a provisional id from its membership. A legacy node
-/// that was behind when it was upgraded has an older membership, and so a different id. An agreed
-/// id wins over a provisional one. Of two provisional ids, that of the later membership wins. In
+/// Until it knows the agreed ID, a node derives a provisional ID from its membership. A legacy node
+/// that was behind when it was upgraded has an older membership, and so a different ID. An agreed
+/// ID wins over a provisional one. Of two provisional IDs, that of the later membership wins. In
 /// both cases, the two memberships must list the same addresses for both nodes. Otherwise the nodes
 /// belong to different clusters, unless this node's configuration vouches for the other one. Returns
-/// the chosen id, and whether it is the agreed one.
+/// the chosen ID, and whether it is the agreed one.
 #[allow(clippy::result_large_err)] // runs once for a connection
 fn choose_cluster_id(
     hello: &Hello,
@@ -350,19 +352,21 @@ fn choose_cluster_id(
     let theirs = || hello.cluster.clone();
     let (our_index, their_index) = (local.cluster.membership_index(), hello.members_at);
     let is_listed = local.cluster.is_member(from);
-    // A member that the legacy cluster never reached knows only the configured addresses, and those
-    // that the legacy release has stored are others.
+    // The connecting node is a member that the legacy cluster never reached. It knows only the
+    // configured addresses, which differ from the addresses that the legacy release has stored.
     let was_never_reached = is_listed
         && !related
         && their_index == Some(0)
         && hello.addresses == [peers.address(from, ""), peers.address(own, "")];
-    // This node was down when the legacy cluster added the other one, and only its configuration has it.
+    // This node was down when the legacy cluster added the connecting node. So this node's membership
+    // lacks that node, and only its configuration names it.
     let was_added_since = !is_listed
         && our_index < their_index
         && !peers.address(from, "").is_empty()
         && !known_addresses[1].is_empty()
         && hello.addresses[1] == known_addresses[1];
-    // Only a node with the legacy cluster's data has stored another address than the configured one.
+    // If this node's stored address differs from its configured address, its data must come from the
+    // legacy cluster.
     let has_legacy_data =
         hello.addresses[1] == known_addresses[1] && known_addresses[1] != peers.address(own, "");
     match (provisional, hello.provisional) {

@@ -168,7 +168,7 @@ async fn run_handshake(
         }
         // The peer only asked for this node's identity.
         Ok(None) => None,
-        // It has passed TLS and left, as `aspenctl` does when it checks the cluster's secret.
+        // The peer has completed TLS and left, as `aspenctl` does when it checks the cluster's secret.
         Err(HandshakeError::Io(error))
             if certificates.is_some() && error.kind() == std::io::ErrorKind::UnexpectedEof =>
         {

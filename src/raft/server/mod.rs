@@ -1,11 +1,19 @@
 //! The server for requests from other nodes.
-//! It uses `tasks` and the modules before that.
 //!
-//! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
-//! accepted. `service`: handles the calls. `respond_while_migrating`: answers peers while the node
-//! migrates its data, before the server starts.
+//! It listens on the peer address. Each new connection goes through TLS, if that is configured, and
+//! through the handshake, which establishes who the peer is. The connection is then served as HTTP/2,
+//! until the peer is no longer accepted or this node stops. `network` has the connecting side and the
+//! rules of the protocol.
 //!
-//! Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
+//! - `handshake_queue`: runs the handshakes of new connections, and limits their number.
+//! - `accept_handshake`: decides which peers are accepted.
+//! - `service`: handles the requests of an accepted peer.
+//! - `respond_while_migrating`: answers peers while the node migrates its data, before the server starts.
+//!
+//! Invariants:
+//!
+//! - No request is read from a connection before its handshake has succeeded.
+//! - Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
 
 pub(super) mod accept_handshake;
 mod handshake_queue;
@@ -47,8 +55,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long until an address that could not be listened on is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The listener that a start opens. A single node that only `expects_peers` does without one if its
-/// address is taken.
+/// Opens the peer listener at a start. If the configuration names peers, a failure fails the start. A
+/// single node that only `expects_peers` starts without a listener if it cannot listen, and any other
+/// single node opens none.
 pub(super) async fn listen(
     local: &LocalNode,
     options: &Options,
@@ -169,8 +178,9 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         .initial_stream_window_size(FLOW_WINDOW_BYTES)
         .initial_connection_window_size(FLOW_WINDOW_BYTES)
         .max_concurrent_streams(MAX_STREAMS)
-        // A peer cancels a request whenever its client leaves. h2 would take many of those for an attack,
-        // and close the connection that all other clients share. Peers have passed the handshake.
+        // A peer cancels a request whenever its client leaves. h2 would take many cancellations for an
+        // attack, and close the connection that the peer's other clients share. The limits can be
+        // lifted, because the peer has passed the handshake.
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
         .auto_date_header(false);

@@ -1,8 +1,9 @@
 //! Reports the progress of this node's migration to other nodes, which would otherwise only find a
 //! closed port. They show the progress on their status pages and in their text logs.
 //!
-//! The data is not open yet, so the node cannot check a peer against it. It answers each [`Hello`]
-//! and closes the connection. With TLS, only peers with a trusted certificate get a response.
+//! The data is not open yet, so the node cannot check a peer's identity against its records. The node
+//! answers each [`Hello`] and closes the connection. With TLS, only peers with a trusted certificate
+//! get a response.
 
 use std::convert::Infallible;
 use std::future::pending;

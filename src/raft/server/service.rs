@@ -208,9 +208,11 @@ impl Service {
         single_response(&self.execute(from, call, arrived).await?)
     }
 
-    /// Answers a node that is no member, too: a new member is asked before it knows the others.
+    /// Returns this node's settings. Non-members get a response too, because a new member is asked
+    /// before it knows the membership.
     async fn settings(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
-        // A response that overtook the question would reset the stream.
+        // Read the request first. A response that ended before the request had arrived would reset the
+        // stream.
         messages.message().await?;
         let Some(settings) = self.settings.own_settings() else {
             return Err(Status::unimplemented("this node has no API"));
@@ -287,7 +289,8 @@ impl Service {
             Call::PreVote(candidacy) => {
                 let asked = self.vote_request(&candidacy, from)?;
                 let mut response = self.raft.pre_vote(asked).await.map_err(stopped)?;
-                // Checked afterwards, because the request may have waited behind a vote.
+                // Deny the pre-vote while an election may still be decided. Check that after openraft
+                // has answered, because the request may have waited behind a vote request.
                 let round_trip = PRE_VOTE_TIME.of(self.leader.context.election_timeout);
                 if self.votes.is_in_flight(round_trip) {
                     response.vote_granted = false;
@@ -377,7 +380,8 @@ impl Service {
         }
     }
 
-    /// The response of a restarted voter that its `vote_lease` still binds.
+    /// Denies a vote. A voter that has just restarted answers this way while a lease from before the
+    /// restart may still bind it (`liveness::vote_lease`).
     fn deny_vote(&self) -> PeerResponse {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         PeerResponse::Voted {
@@ -399,8 +403,9 @@ impl Service {
         Ok(VoteRequest::new(from_vote(candidacy.vote), last))
     }
 
-    /// The leader that has asked a candidate to take over, if this node follows it: only its lease
-    /// is lifted. The message does not name that leader, but a successor stands in the next term.
+    /// The vote of the leader that has asked the candidate to take over, if this node follows that
+    /// leader. Only the lease of that leader is lifted for this election. The request does not name the
+    /// leader, but a successor stands in the term right after its leader's.
     async fn transferring_leader(
         &self,
         candidacy: &Candidacy,

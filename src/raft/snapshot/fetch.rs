@@ -1,8 +1,9 @@
 //! A corrupt member fetches a copy of another member's state machine.
 //!
 //! The request is one message: the index that the copy must have applied. The responses are the length
-//! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy carries its
-//! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`.
+//! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy contains its row
+//! checksum, so the transfer needs no hash of the file's bytes. A member that is corrupt itself answers
+//! `DATA_LOSS`.
 
 use std::fmt;
 use std::path::Path;
@@ -24,17 +25,18 @@ use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::store::{StateMachine, StorageError};
 use crate::telemetry::Chain;
 
-/// How long a member may take to make and check its copy. Pings detect one that is gone.
+/// How long a member may take to make and check its copy. The limit can be this long, because
+/// `network::keep_alive` detects a member that is gone.
 const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// These words are part of the protocol.
+/// The requesting node recognizes [`FetchError::Behind`] by this text, so it must not change.
 const HAS_APPLIED_LESS: &str = "it has applied less than this node";
 
 /// Why a member has given no copy.
 pub(crate) enum FetchError {
-    /// It is corrupt, too.
+    /// The member is corrupt, too.
     Corrupt,
-    /// It has not applied the entry that was asked for.
+    /// The member has not yet applied the entry that was asked for.
     Behind,
     Failed(String),
 }
@@ -60,7 +62,7 @@ impl From<Status> for FetchError {
         match status.code() {
             Code::DataLoss => Self::Corrupt,
             Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
-            // It lacks the entry that has made this node a member.
+            // The member does not have the entry yet that made this node a member.
             Code::FailedPrecondition => Self::Behind,
             _ => Self::Failed(status.message().to_owned()),
         }
@@ -87,7 +89,7 @@ fn message(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_le_bytes())
 }
 
-/// The sending end.
+/// The sending end: makes a copy, and returns the stream of its length and its bytes.
 pub(crate) async fn respond(
     machine: Arc<StateMachine>,
     corruption: &CorruptionState,
@@ -154,7 +156,7 @@ pub(crate) async fn fetch(
     })
 }
 
-/// Makes the file `to` of `copy`. The caller removes it.
+/// Downloads `copy` into the file `to`, and syncs the file. The caller removes the file.
 pub(crate) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), FetchError> {
     let to = to.to_owned();
     let created = blocking(move || IncomingFile::create(&to, copy.length)).await;
@@ -162,6 +164,6 @@ pub(crate) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), Fetc
     while !file.is_complete() {
         file.write(next_message(&mut copy.responses).await?).await?;
     }
-    // Synced before the installation, so that no entry waits for the sync.
+    // Sync now, so that applying entries does not have to wait for this sync during the installation.
     Ok(file.sync().await?)
 }

@@ -15,19 +15,21 @@ use crate::os::blocking_pool::blocking;
 use crate::store::{self, StorageError, disk_reserve};
 use crate::telemetry::Chain;
 
-/// How long a transfer may make no progress before it is given up. openraft then begins a new one.
+/// How long a transfer may make no progress before it is given up. On a leader, openraft then begins a
+/// new transfer.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Writeback is started each time this many bytes have been written, so that the last sync is short.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
-/// A snapshot, as far as it has arrived. Its owner removes the file.
+/// The file of a snapshot that is being received. Dropping this value does not remove the file; the
+/// owner has to do that.
 pub(super) struct IncomingFile {
     file: Arc<File>,
     path: PathBuf,
     /// The size of the whole snapshot, as its sender has announced it.
     pub(super) length: u64,
-    /// How many of these bytes the file has.
+    /// How many bytes have been written to the file.
     pub(super) received: u64,
 }
 
@@ -77,8 +79,8 @@ impl IncomingFile {
         Ok(())
     }
 
-    /// Makes the file durable. It uses the descriptor that wrote the file, because a later one would not
-    /// learn of a failed writeback.
+    /// Makes the file durable. This uses the descriptor that wrote the file, because a descriptor that
+    /// is opened later would not report a failed writeback.
     pub(super) async fn sync(&self) -> Result<(), Status> {
         let file = Arc::clone(&self.file);
         let path = self.path.clone();

@@ -27,16 +27,19 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct SnapshotFiles {
     state_machine: Arc<StateMachine>,
     shared: Arc<SharedState>,
+    /// The path at which copies are made. Whoever makes a copy holds the lock.
     path: Arc<Mutex<PathBuf>>,
     /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
     transfers: Arc<()>,
-    /// A compaction holds the only permit.
+    /// Has one permit, which a compaction holds. So a second compaction is refused instead of waiting.
     compactions: Arc<Semaphore>,
-    /// Held while the Raft log is purged, and by a compaction, which needs the latest entries.
+    /// Held while the Raft log is purged, and by each [`CompactionTurn`]: a copy that is to replace the
+    /// state machine needs the log's entries to catch up.
     pub(crate) purging: Arc<Mutex<()>>,
 }
 
-/// The right to replace the state machine with a copy: no other copy is made meanwhile, and the Raft log is not purged.
+/// The right to replace the state machine with a copy, as a compaction or a repair does. Meanwhile no
+/// other copy is made, and the Raft log is not purged.
 pub(crate) struct CompactionTurn {
     path: OwnedMutexGuard<PathBuf>,
     _purging: OwnedMutexGuard<()>,
@@ -66,13 +69,14 @@ impl SnapshotFiles {
         }
     }
 
-    /// Waits for other copies and for a purge. `None` if a compaction is under way.
+    /// Takes the turn for a compaction, once no other copy is being made and no purge runs. `None` if a
+    /// compaction is under way already.
     pub(crate) async fn begin_compaction(&self) -> Option<CompactionTurn> {
         let permit = Arc::clone(&self.compactions).try_acquire_owned().ok()?;
         Some(self.turn(Some(permit)).await)
     }
 
-    /// Waits for other copies, for a compaction and for a purge.
+    /// Takes the turn for a repair, once no other copy is being made and no compaction or purge runs.
     pub(crate) async fn begin_repair(&self) -> CompactionTurn {
         self.turn(None).await
     }

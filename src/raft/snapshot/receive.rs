@@ -1,14 +1,16 @@
 //! The transfer of a snapshot from the leader's state machine to another node's.
 //!
-//! 1. The leader copies its state machine into an unnamed file, and computes the file's digest.
+//! 1. The leader copies its state machine into an unnamed file, and hashes the file's bytes. The offer
+//!    calls this hash `digest`; it is not the digest of the rows that members compare.
 //! 2. The leader offers this snapshot. The other node answers with the offset of the first byte it
 //!    needs. The transfer ends at this step if the node has a higher vote than the leader, or has
 //!    already committed the snapshot's last entry. A node without room for the snapshot refuses it, and
 //!    the leader repeats the offer.
 //! 3. The leader sends the bytes, and the node writes them as they arrive.
-//! 4. When all bytes have arrived, the digest is checked and the file synced. Unless its page checksums
-//!    vouch for it, all its rows are checked, because a failure of the installation would end the node.
-//!    The last entry and the membership in the file are compared with the offer. Then it is installed.
+//! 4. When all bytes have arrived, the node checks the hash and syncs the file. Unless every page has
+//!    an intact page checksum, the node also checks all rows, because a failure during the installation
+//!    would stop the node. It compares the last entry and the membership in the file with the offer,
+//!    and then installs the file.
 //!
 //! Invariants:
 //!
@@ -54,15 +56,17 @@ pub(crate) struct Receiver {
     state_machine: Arc<StateMachine>,
     shared: Arc<SharedState>,
     path: PathBuf,
+    /// What has arrived of the latest snapshot. The task that receives a snapshot holds the lock.
     partial: Arc<Mutex<Option<Partial>>>,
 }
 
 /// The part of a snapshot that has arrived.
 struct Partial {
-    /// The digest of the whole snapshot, from the offer.
+    /// The hash of the whole file, from the offer.
     digest: u128,
     /// The hash of the bytes received so far.
     hash: Xxh3,
+    /// Verifies the page checksums as the bytes arrive.
     pages: ArrivingPages,
     file: IncomingFile,
 }
@@ -130,7 +134,8 @@ impl Receiver {
                 self.shared
                     .health
                     .update(|it| it.refused_snapshot = Some(refused));
-                // After this code, the leader offers the same copy again, and makes no new one.
+                // The status `ABORTED` makes the leader offer the same copy again instead of making a
+                // new copy.
                 Err(Status::aborted(reason))
             }
             Err(error) => Err(internal_error(error)),
@@ -190,7 +195,8 @@ async fn receive_and_install(
     if let Some(vote) = check_offer(receiver, from, &head)? {
         return send_response(responses, SnapshotResponse::Done(vote)).await;
     }
-    // openraft cannot be refused later: it would end the node.
+    // No snapshot can be installed during a live migration. Refuse it here, because an error during
+    // openraft's installation would stop the node.
     if receiver.state_machine.is_migrating() {
         return Err(Status::aborted(StorageError::Migrating.to_string()));
     }

@@ -1,7 +1,8 @@
-//! The leader's side of a snapshot transfer.
+//! The leader's side of a snapshot transfer. `receive` describes the steps.
 //!
-//! The check of the copy cannot share a pass with the digest or the transfer: SQLite checks a file from
-//! its end, and those two go from its start.
+//! The leader reads its copy three times: to check it, to hash it, and to send it. The check cannot
+//! share a pass with the other two, because SQLite checks a file from its end, while hashing and
+//! sending go from its start.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -132,8 +133,9 @@ pub(crate) async fn send(
                 }
                 return Ok(vote);
             }
-            // The node waits for the switch of its live migration, or for disk space. To give up would
-            // only make the leader copy its data again and again.
+            // The receiver cannot take the snapshot until its live migration has switched to the new
+            // file, or until it has disk space. Keep offering this copy: giving up would only make the
+            // leader copy its data again and again.
             Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Aborted => {
                 progress = TransferProgress::new()
             }
@@ -290,8 +292,9 @@ mod tests {
         progress.retry_after_failure()
     }
 
-    /// Regression: after the receiver had restarted, only bytes beyond the old offset counted as
-    /// progress. So the next broken connection ended the transfer, and the leader made a new copy.
+    /// Regression test: after the receiver has restarted, the bytes that are sent again count as
+    /// progress. Otherwise the next broken connection would end the transfer, and the leader would make
+    /// a new copy.
     #[tokio::test(start_paused = true)]
     async fn a_transfer_that_restarts_from_the_first_byte_is_retried_while_it_advances() {
         let mut progress = TransferProgress::new();

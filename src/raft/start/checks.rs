@@ -1,7 +1,8 @@
 //! Applies the rules of `migration::detect` to the open log and state machine.
 //!
-//! The plan of a start has applied the same rules, but to the files as they were before a migration or a
-//! repair changed them. So this is the only check of what the node really runs on.
+//! Planning the start has already applied the same rules, but to the files as they were before a
+//! migration or a repair changed them. So this is the only check of the files that the node really runs
+//! on.
 
 use std::path::Path;
 
@@ -47,7 +48,8 @@ pub(super) fn check_initial(options: &Options, log: &Path) -> Result<(), StartEr
     members::check_initial(&configured(options)).map_err(|error| refusal(error, options, log))
 }
 
-/// Refuses data of another node. `membership` counts only if no identity is recorded.
+/// Refuses data that belongs to another node. The `recorded` identity decides; `membership` is
+/// consulted only if no identity is recorded.
 pub(super) fn check_owner(
     recorded: Option<&NodeIdentity>,
     membership: &Membership,

@@ -1,9 +1,9 @@
 //! Forms a cluster of the nodes that `cluster.initial_members` names, at their first start.
 //!
 //! A node without entries stands for election only after all other initial members have answered that
-//! they have applied none either. A majority is not enough: it may be the members that have lost their
-//! disks, while the one with the data is down. Such a node still votes, so a member with data, legacy
-//! data included, needs only a majority.
+//! they have applied no entry either. A majority is not enough: that majority may consist of members
+//! that have lost their disks, while the member with the data is down. An empty node still votes, so a
+//! member with data, legacy data included, needs only a majority to be elected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +30,8 @@ use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::Raft;
 use crate::telemetry::events;
 
-/// Only a report waits for the call, so it need not be frequent.
+/// The pause between the handshakes of [`Formation::spawn_call_back`]. They only let this node learn
+/// and report that it is fenced, so they need not be frequent.
 const CALL_BACK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two rounds of questions to the initial members.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
@@ -60,8 +61,8 @@ pub(crate) async fn form(
     Ok(members)
 }
 
-/// The provisional cluster id, by which nodes with the same initial members find each other until
-/// they have agreed on an id. A single node gets a random id.
+/// The provisional cluster ID, by which nodes with the same initial members find each other until
+/// they have agreed on an ID. A single node gets a random ID.
 pub(crate) fn provisional_id(members: &BTreeMap<u64, String>) -> String {
     if members.len() == 1 {
         return new_cluster_id();
@@ -92,8 +93,10 @@ pub(crate) struct Formation {
 }
 
 impl Formation {
-    /// For an empty initial member that forms no cluster: once a cluster has called it, it calls back. A
-    /// node learns that it is fenced only from a handshake that it has begun.
+    /// Spawns a task for an empty initial member that forms no cluster itself. Once a peer has told
+    /// this node its cluster's ID, the task does handshakes with the initial `members`, until this node
+    /// has a vote or an entry, or is fenced. The reason is that a node learns that it is refused only
+    /// in a handshake that it has initiated.
     pub(super) fn spawn_call_back(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
         tokio::spawn(async move {
@@ -220,8 +223,8 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
     );
 }
 
-/// Logs an error: an operator founded a cluster on this node, but a node in its configuration
-/// belongs to another cluster. That may be the old cluster, or a new one that was formed by
+/// Logs an error: an operator bootstrapped a cluster on this node, but a node in its configuration
+/// belongs to another cluster. That may be the old cluster, or a new cluster that was formed by
 /// mistake.
 pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(

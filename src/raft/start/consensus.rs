@@ -42,7 +42,7 @@ use crate::telemetry::{events, milliseconds};
 /// Bytes of entries that are read at once.
 const READ_BYTES: u64 = 1 << 20;
 
-/// A log that belongs to the state machine and to this node.
+/// The Raft log, checked to belong to the state machine and to this node, and what the checks found.
 pub(crate) struct OpenedLog {
     pub(crate) log: Log,
     /// The identity that an earlier start recorded in the log.
@@ -50,16 +50,18 @@ pub(crate) struct OpenedLog {
     /// Whether the applied membership and all later ones name no other node, and the last vote is
     /// not for another node. Then this node sends its entries to no other node.
     pub(crate) alone: bool,
-    /// Whether neither a key nor the cluster's id was ever written.
+    /// Whether neither a key nor the cluster's ID was ever written.
     pub(super) is_unwritten: bool,
     /// Whether the state machine holds a key.
     pub(crate) has_keys: bool,
-    /// The cluster's id, if the state machine has one.
+    /// The cluster's ID, if the state machine has one.
     pub(crate) cluster: Option<String>,
-    /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
+    /// Set if a recovery, such as `restore` or `new-cluster`, bootstrapped this cluster on the data of
+    /// another cluster.
     pub(crate) recovery: Option<RecoveryRecord>,
+    /// Set if a recovery on this node bootstrapped the cluster. `index_jump` needs it.
     pub(crate) founding: Option<Founding>,
-    /// The corruption of the state machine that the checks have met.
+    /// The cause, if the checks found the state machine corrupt.
     pub(crate) corruption: Option<String>,
 }
 
@@ -75,7 +77,7 @@ pub(crate) fn open_log(
     let log_exists = options.disk.is_some() || durable::exists(path);
     if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
         orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
-        // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
+        // Refuse to start only if the data has a cluster ID. Legacy data has no ID, and may be the
         // operator's only copy. On such data the node starts, but is fenced.
         if let Some(reason) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(reason));
@@ -112,7 +114,7 @@ pub(crate) fn open_log(
         is_state_empty: !has_keys && applied.last_applied.is_none(),
         cluster: applied.cluster.clone(),
         purged: log.bounds().last_purged,
-        // Opening the log has checked where it begins.
+        // Left out, because opening the log has already checked its first entry.
         first: None,
         last: log.bounds().last,
         at_applied: at_applied.flatten().map(|entry| entry.log_id),
@@ -149,8 +151,11 @@ pub(crate) fn open_log(
     })
 }
 
-/// Whether `key` has another value than `expected` in an intact state machine. If it has, all rows are
-/// read: a corrupt node must start, to be repaired. The first cause goes into `corruption`.
+/// Whether `key` has another value than `expected` although the state machine is intact.
+///
+/// A different value may also be due to corruption, and a corrupt node must start so that it can be
+/// repaired. So after a difference, all rows are read, except during a live migration. If a read finds
+/// corruption, the first cause is stored in `corruption`, and the result is `false`.
 fn differs(
     machine: &StateMachine,
     key: &str,
@@ -209,7 +214,7 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
     }
 }
 
-/// Whether the state machine holds a key. One that cannot be read counts, too.
+/// Whether the state machine holds a key. Also `true` if the state machine cannot be read.
 fn has_keys(machine: &StateMachine) -> bool {
     let first_pair = Range {
         limit: 1,
@@ -220,7 +225,7 @@ fn has_keys(machine: &StateMachine) -> bool {
         .is_ok_and(|page| page.pairs.is_empty())
 }
 
-/// Whether the cluster has no id, and the log shows no write.
+/// Whether the cluster has no ID, and the log shows no write.
 fn is_unwritten(log: &Log, applied: &Applied) -> Result<bool, StartError> {
     let was_purged = log.bounds().last_purged.is_some();
     if applied.cluster.is_some() || was_purged {
@@ -248,15 +253,16 @@ fn config(options: &Options) -> Result<Config, StartError> {
         // follower's state machine for minutes, so the channel is large. If it were full, openraft
         // would stop acknowledging entries.
         state_machine_channel_size: Some(1 << 17),
-        // A slow peer gets few appends, so each must have room for its share of a backlog.
-        // `log_storage` limits their bytes.
+        // A slow peer gets few appends, because `network::append` paces them. So each append must be
+        // able to carry many entries, or a backlog would never clear. `log_storage` limits an append's
+        // bytes.
         max_payload_entries: 4096,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // The monitor in `liveness::disk_stall` enables elections later.
         enable_elect: false,
-        // A former leader does not stand for election at its start: no peer can reach it yet, and
-        // `lead_if_only_voter` elects a node that needs none.
+        // A former leader does not stand for election at its start, because no peer can reach it yet.
+        // The only voter needs no peer, and `lead_if_only_voter` elects it.
         enable_leader_restore: Some(false),
         ..Config::default()
     }
@@ -314,7 +320,7 @@ impl Startup {
         let mut starting = tokio::spawn(self.run());
         tokio::select! {
             started = &mut starting => {
-                // openraft passes an error of the log on as text.
+                // openraft turns an error of the log into text, so ask the log whether it is corrupt.
                 let or_corruption = |error| log.corruption().map_or(error, StartError::from);
                 started.map_err(StartError::raft)?.map_err(or_corruption)
             }
@@ -348,7 +354,8 @@ impl Startup {
             })?;
         let (floor, applied) = (adapter.floor.clone(), adapter.state_machine.applied());
         if applied.last_applied > opened.log.bounds().last {
-            // After a jump, or a snapshot whose purge a crash has prevented. openraft purges.
+            // The state machine is ahead of the log after an index jump, or if a crash came between the
+            // installation of a snapshot and the purge. openraft then purges the log, so allow that.
             floor.raise(applied.last_applied);
         }
         let shared = Arc::clone(&adapter.shared);
@@ -367,7 +374,7 @@ impl Startup {
         let is_only_voter = knows_members.await?
             && lead_if_only_voter(&raft, options.id, alone_with, &forming.shared).await?;
         // Every start checks this, not only the first one. The first start may have been killed, or
-        // may have found the disk full, before it wrote the cluster's id.
+        // may have found the disk full, before it wrote the cluster's ID.
         if is_only_voter && opened.is_unwritten {
             cluster_id::write(&raft, forming.peers.local()).await?;
         }
@@ -388,7 +395,7 @@ fn has_no_history(log: &Log) -> bool {
 /// Returns `false` if the node does not know the members yet, and must get them from a leader.
 ///
 /// No peer may reach this node before this function returns: the node does not know its cluster
-/// yet. A node that is to join a cluster forms none: it gets the cluster's id from the member that
+/// yet. A node that is to join a cluster forms none: it gets the cluster's ID from the member that
 /// adds it.
 async fn establish_identity(
     opened: &OpenedLog,
@@ -400,8 +407,9 @@ async fn establish_identity(
     let (raft, peers) = (&forming.raft, &forming.peers);
     let (log, local) = (&opened.log, peers.local());
     let calls_back = if options.join {
-        // With a recorded cluster, this node's hello lists the configured nodes as members. They may be
-        // none, and a single node that is listed fences itself.
+        // Do not call back once a cluster is recorded: this node's hello would then list the configured
+        // nodes as members. They may not be members, and a single node that is listed by another
+        // cluster fences itself.
         opened.recorded.is_none() && options.members.contains_key(&options.id)
     } else {
         options.names_peers()
@@ -411,7 +419,7 @@ async fn establish_identity(
     }
     if opened.recorded.is_some() {
         // After a power cut, the log may have a vote but no entry, and so no membership. The peers
-        // send the entries only after a handshake. If the peers have agreed on the cluster's id
+        // send the entries only after a handshake. If the peers have agreed on the cluster's ID
         // meanwhile, that handshake compares the members' addresses. So this node takes the
         // addresses from its configuration.
         let has_entries = log.bounds().last.is_some();
@@ -421,7 +429,7 @@ async fn establish_identity(
             let own = options.id;
             let since = opened.recorded.as_ref().and_then(|it| it.since);
             match peers.member_of_other_cluster(&options.members).await {
-                // An operator has founded a new cluster on this node, without the other nodes.
+                // An operator has bootstrapped a new cluster on this node, without the other nodes.
                 Some(other) if since.is_some() => warn_of_other_cluster(own, other),
                 Some(other) => return Err(StartError::TwoClusters { own, other }),
                 None => warn_of_missing_members(&options.members, own, path),
@@ -458,7 +466,7 @@ async fn establish_identity(
             Some(cluster) => cluster.clone(),
             None => provisional_id(&members),
         },
-        // If there are several members, they agree on the final id later (`cluster_id::agree`).
+        // If there are several members, they agree on the final ID later (`cluster_id::agree`).
         provisional: opened.cluster.is_none() && members.len() > 1,
         since: None,
     };

@@ -1,9 +1,10 @@
-//! The first start of a cluster that was founded on another one's data skips ahead in the log.
+//! A cluster that was bootstrapped on another cluster's data skips ahead in the log at its first start.
 //!
-//! Clients hold indexes of the old cluster, as fencing tokens and as positions of watches. How far it
-//! came is unknown, and one backup may be restored twice. So the new index is taken from the time of
-//! day: no cluster commits an entry in each microsecond. A clock can be behind, so the new index also lies
-//! beyond the highest one that is known of the clusters that were replaced.
+//! Clients hold log indexes of the old cluster, as fencing tokens and as positions of watches, so the
+//! new cluster must not use those indexes again. The old cluster's last index is unknown, and one
+//! backup may be restored twice. So the new index is the time of day in microseconds, which grows
+//! faster than any cluster commits entries. A clock can be behind, so the new index is also higher than
+//! any index that the replaced clusters are known to have reached.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -18,27 +19,32 @@ use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::storage::state_machine::RaftAdapter;
 use crate::raft_log::{Log, LogError};
 
-/// 2026-01-01. From then on, microseconds stay below 2^52 for 140 years, so JavaScript can hold them.
+/// 2026-01-01, from which the microseconds are counted. The count stays below 2^52 for 140 years, so
+/// JavaScript can represent the indexes exactly.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
-/// For a machine whose clock is not set: three years of 10,000 writes a second.
+/// The lowest index to jump to, for a machine whose clock is not set. It equals three years of 10,000
+/// writes a second.
 const LEAST_JUMP: u64 = 1_000_000_000_000;
 
-/// How this node has founded its cluster on the data of another one.
+/// What the jump needs to know of the recovery that bootstrapped this node's cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct Founding {
     /// The index of the entry with the new cluster's ID.
     index: u64,
     /// Whether no node has led the new cluster yet.
     pub(crate) is_first_start: bool,
-    /// The time of the command.
+    /// When the recovery command ran; 1970 if that is unknown.
     at: SystemTime,
     /// See [`Predecessors::index`].
     replaced_index: u64,
 }
 
 impl Founding {
-    /// `None` if the node has founded no such cluster. The first start also adds `known_outside` to the
-    /// predecessors in the log: the command cannot find them if the data directory was lost.
+    /// `None` unless a recovery bootstrapped the cluster on this node.
+    ///
+    /// `known_outside` are the predecessors that are recorded outside the data directory. The first
+    /// start adds them to the predecessors in the log, because the recovery command cannot find them if
+    /// the data directory was lost.
     pub(super) fn read(
         log: &Log,
         identity: Option<&NodeIdentity>,
@@ -65,8 +71,9 @@ impl Founding {
     }
 }
 
-/// Replays the log. Then skips ahead, if the log still has the entries that founded the cluster: the
-/// jump purges them, and no member is added before that.
+/// Replays the log. Then jumps, if the log still has the entries that bootstrapped the cluster. Those
+/// entries show that the jump is still due: they are purged after the jump, and no member is added
+/// before that purge.
 pub(super) async fn replay_and_jump(
     adapter: &mut RaftAdapter,
     founding: Option<Founding>,
@@ -85,12 +92,13 @@ pub(super) async fn replay_and_jump(
     let Some(last) = bounds.last.filter(is_due) else {
         return Ok(());
     };
-    // A corrupt state machine may be unable to apply the log. Then the start after its repair jumps.
+    // A corrupt state machine may be unable to apply the log. The jump is then left to the first start
+    // after the repair.
     let applied = adapter.state_machine.applied();
     if applied.last_applied != Some(last) || applied.membership.membership.nodes.len() > 1 {
         return Ok(());
     }
-    // After a boot, the clock may be behind the one that the command has seen.
+    // After a reboot, the clock may show an earlier time than it did when the recovery ran.
     let now = SystemTime::now().max(founding.at);
     let index = index_after(
         last.index.max(founding.replaced_index),

@@ -1,9 +1,10 @@
 //! The only voter leads before it serves, so that clients see what they saw before its restart.
 //!
-//! openraft begins each leadership with an empty entry, even that of a node which is alone and has
-//! merely restarted. This *resume entry* changes no data. So neither the start nor a read waits for
-//! another process's lock on its account, and `/health` does not count those since the last write:
-//! an operator compares that position with the one from before a restart or a migration.
+//! openraft begins each leadership with an empty entry, even on a node that is alone and has merely
+//! restarted. This *resume entry* changes no data. So if another process has locked the database,
+//! neither the start nor a read waits for the resume entry to be applied. `/health` also leaves the
+//! resume entries since the last write out of the position that it reports, because an operator
+//! compares that position with the position from before a restart or a migration.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +18,8 @@ use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft_log::{Log, LogError};
 
-/// The resume entries at the end of `log`, with the one that this start is about to write.
+/// The indexes of the resume entries at the end of `log`, including the entry that this start is about
+/// to write.
 fn resume_entries(log: &Log) -> Result<RangeInclusive<u64>, LogError> {
     let own = log.bounds().last.map_or(0, |last| last.index + 1);
     let mut first = own;
@@ -31,8 +33,9 @@ fn resume_entries(log: &Log) -> Result<RangeInclusive<u64>, LogError> {
     Ok(first..=own)
 }
 
-/// If this node is the only voter, makes it lead and apply its whole log. Returns whether it is.
-/// `alone_with` is its log if it has no learners either.
+/// If this node is the only voter, makes it lead and apply its whole log. Returns whether it is the
+/// only voter. `alone_with` is the node's log if the cluster has no learners either; only then do its
+/// empty entries count as resume entries.
 pub(super) async fn lead_if_only_voter(
     raft: &Raft,
     id: u64,
@@ -73,7 +76,8 @@ pub(super) async fn lead_if_only_voter(
     Ok(true)
 }
 
-/// Waits until this node leads, and has applied the entries before `end`, or else its whole log.
+/// Waits until this node leads and has applied the entries before index `end`. Without an `end`, waits
+/// until the whole log is applied.
 async fn until_leading(raft: &Raft, end: Option<u64>) -> Result<(), StartError> {
     let mut changes = raft.metrics();
     loop {

@@ -1,6 +1,6 @@
-//! Finds the differences in the responses of the members, and words them.
+//! Finds the differences between the members' settings, and describes them for the operator.
 //!
-//! A text does not depend on the node that compares, so `aspenctl` can print each once.
+//! Every node describes a difference with the same text, so `aspenctl` can drop the duplicates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,15 +11,15 @@ use crate::raft::network::handshake::sanitize;
 /// How many settings a text names. A member may lack thousands of clients.
 const MAX_NAMES: usize = 5;
 
-/// How many further rounds a member must have ended before its failure to connect counts. The first
-/// may have begun while the other member was still down.
+/// How many further rounds a member must complete before its failure to connect to another member is
+/// reported. One is not enough: that round may have begun while the other member was still down.
 const CONFIRMING_ROUNDS: u64 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Difference {
-    /// The member to look at.
+    /// The member that the operator should look at.
     pub(super) member: u64,
-    /// Continues "node ID".
+    /// The rest of a sentence that begins with "node ID".
     pub(super) text: String,
 }
 
@@ -35,7 +35,8 @@ pub(super) fn in_protection(responses: &BTreeMap<u64, MemberSettings>) -> BTreeS
     for (&member, settings) in responses {
         let own = &settings.api;
         let mut texts = Vec::from_iter(weaker_protection(own, &all));
-        // An open member lacks nearly every role, which would only repeat that it is open.
+        // A member that needs no token for keys lacks nearly every role. Listing those roles would only
+        // repeat that it needs no token.
         let is_more_open = own.are_keys_open && all.iter().any(|other| !other.are_keys_open);
         if !is_more_open && !own.roles.is_empty() {
             texts.extend(other_roles(own, &all));
@@ -45,8 +46,8 @@ pub(super) fn in_protection(responses: &BTreeMap<u64, MemberSettings>) -> BTreeS
     found
 }
 
-/// The members whose tokens for a role are not those of most members. [`in_protection`] has those that
-/// only have a token more or less.
+/// The members whose tokens for a role differ from the tokens that most members have. A member that
+/// only has one token more or fewer is left to [`in_protection`].
 pub(super) fn in_tokens(responses: &BTreeMap<u64, TokenFingerprints>) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
     for (&member, roles) in responses {
@@ -114,7 +115,7 @@ fn other_roles(own: &ApiProtection, all: &[&ApiProtection]) -> Vec<String> {
         .collect()
 }
 
-/// The value that most members have; among equals, that of the member with the lowest id.
+/// The value that most members have. In a tie, the value of the member with the lowest ID wins.
 fn most_common<T: PartialEq>(values: impl Iterator<Item = T> + Clone) -> Option<T> {
     let count = |value: &T| values.clone().filter(|other| other == value).count();
     values.clone().min_by_key(|value| Reverse(count(value)))
@@ -129,17 +130,18 @@ pub(super) fn listed(names: &[&String]) -> String {
     }
 }
 
-/// Tells a member that another cannot reach from one that was down for a moment.
+/// Tracks failures to connect over several rounds, to distinguish a running member that another member
+/// cannot reach from a member that was only down for a moment.
 #[derive(Default)]
 pub(super) struct UnreachedAddresses {
-    /// For a member and one that it cannot reach: the round of the former in which this node first
-    /// saw that, while both answered.
+    /// The key is `(from, member)`, where `from` reports that it cannot reach `member` although both
+    /// answer this node. The value is the round number of `from` when this node first saw that report.
     since: BTreeMap<(u64, u64), u64>,
 }
 
 impl UnreachedAddresses {
-    /// Takes the responses of a round. Returns the members that answer, and that another has kept
-    /// failing to reach.
+    /// Takes the responses of a round. Returns the members that answer this node, but that another
+    /// member has failed to reach for [`CONFIRMING_ROUNDS`] further rounds.
     pub(super) fn confirm(&mut self, responses: &BTreeMap<u64, MemberSettings>) -> Vec<Difference> {
         let before = std::mem::take(&mut self.since);
         let mut found = Vec::new();
@@ -149,7 +151,7 @@ impl UnreachedAddresses {
                     continue;
                 }
                 let since = before.get(&(from, member)).copied();
-                // A restart begins the rounds anew.
+                // A member that restarts counts its rounds from 0 again.
                 let since = since.map_or(settings.round, |since| since.min(settings.round));
                 self.since.insert((from, member), since);
                 if settings.round - since >= CONFIRMING_ROUNDS {

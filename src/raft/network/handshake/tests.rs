@@ -108,7 +108,7 @@ async fn a_peer_without_the_secret_learns_only_that_it_is_refused() {
     );
     let answered = answered.unwrap_err();
     assert!(answered.contains("cluster.secret differs"), "{answered}");
-    // One that trusts whoever answers is not let in for that.
+    // A client without TLS is refused, too.
     let (asked, answered) = meet(&peers(local(1, "c")), 2, &server).await;
     assert!(asked.is_err());
     let answered = answered.unwrap_err();
@@ -170,7 +170,7 @@ async fn another_cluster_another_node_and_oneself_are_refused_by_name() {
     assert!(asked.unwrap_err().contains("no cluster yet"));
 }
 
-/// A node that made its cluster's id from legacy data, whose membership is at `at`.
+/// A node with a provisional cluster ID from legacy data. `at` is the log index of its membership.
 fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> LocalNode {
     let local = LocalNode::new(id);
     local.cluster.set_id(cluster, true);
@@ -181,8 +181,8 @@ fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> LocalNode {
     local
 }
 
-/// A legacy node that was behind when it was upgraded made another id from the
-/// older membership that it had stored, and was refused by all others for ever.
+/// A legacy node that was behind when it was upgraded derives another cluster ID from its older
+/// membership. The other nodes must not refuse it for ever because of that.
 #[tokio::test]
 async fn a_legacy_node_that_was_behind_adopts_the_cluster_id_of_a_newer_peer() {
     let hosts = ["a", "b"];
@@ -198,7 +198,7 @@ async fn a_legacy_node_that_was_behind_adopts_the_cluster_id_of_a_newer_peer() {
             assert!(node.cluster.is_provisional());
         }
     }
-    // What was confirmed counts more than what is later.
+    // An agreed ID wins over the provisional ID of a later membership.
     let (client, server) = (legacy(1, "c", 3, hosts), legacy(2, "d", 8, hosts));
     client.cluster.record_id("c", true).await.unwrap();
     let (client, server) = (peers(client), peers(server));
@@ -247,7 +247,7 @@ async fn a_member_that_comes_back_with_other_data_is_fenced() {
     assert!(asked.unwrap_err().contains("with other data"));
     assert!(answered.is_err());
     assert!(lost.local().cluster.fenced().is_some());
-    // Nor is it talked to from the other side, nor by somebody else.
+    // The handshake also fails in the other direction, and between the fenced node and a third node.
     assert!(meet(&server, 1, &lost).await.0.is_err());
     assert!(meet(&lost, 3, &peers(local(3, "c"))).await.0.is_err());
 }
@@ -342,7 +342,7 @@ async fn a_member_of_a_release_before_1_0_0_is_refused_by_name() {
     link_to_protocol_4(Code::FailedPrecondition).await.unwrap();
 }
 
-/// What one writes, the other one could not read: it would miss entries without knowing it.
+/// A node that cannot read the other node's feature level would miss entries without knowing it.
 #[tokio::test]
 async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_either_side() {
     let of_release = |id, level| {

@@ -5,7 +5,7 @@ use super::{LocalNode, Process};
 use crate::raft::identity::peer_identities::ProcessClass;
 
 impl LocalNode {
-    /// Claims another node id than the one in its certificate.
+    /// Claims another node ID than the one in its certificate.
     pub(crate) fn speak_as(&mut self, id: u64) {
         self.id = id;
     }

@@ -1,6 +1,6 @@
 //! The certificate that a node makes for itself from `cluster.secret`.
 //!
-//! Every node derives the same certificate authority from the secret, and signs its own certificate
+//! Every node derives the same CA from the secret, and signs its own certificate
 //! with it. So a certificate proves that its node knows the secret.
 
 use ::ring::hkdf;
@@ -21,8 +21,8 @@ const ED25519_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// Makes a certificate with `name` for node `id`, signed by the authority of `secret`. Adds the
-/// authorities of `secret` and `second` to the trusted `authorities`. `second` is the other secret
+/// Makes a certificate with `name` for node `id`, signed by the CA of `secret`. Adds the
+/// CAs of `secret` and `second` to the trusted `authorities`. `second` is the other secret
 /// during a rotation.
 pub(super) fn make(
     name: &str,
@@ -53,7 +53,7 @@ pub(super) fn make(
     })
 }
 
-/// The authority that every node derives from a secret; it is added to `authorities`.
+/// The CA that every node derives from a secret; it is added to `authorities`.
 fn authority(
     secret: &Secret,
     authorities: &mut RootCertStore,
@@ -69,7 +69,7 @@ fn authority(
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)?;
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    // Authorities are looked up by name, so each secret's authority gets a different name.
+    // CAs are looked up by name, so each secret's CA gets a different name.
     let name = hex::encode(key.public_key_raw());
     params.distinguished_name.push(DnType::CommonName, name);
     let own = params.self_signed(&key)?;

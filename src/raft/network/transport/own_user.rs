@@ -1,5 +1,6 @@
-//! TCP for a node without a secret or certificates. Such a node listens only on loopback, and a peer
-//! can change all data, so it accepts only root and its own user.
+//! TCP for a node without a secret or certificates. Such a node listens only on loopback, but any local
+//! user could connect there, and a peer can change all data. So the listener accepts only connections
+//! of root and of the node's own user.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +41,9 @@ impl Transport for OwnUserTcp {
     }
 }
 
-/// The stream keeps a connection that is being checked when a caller stops waiting.
+/// The accepted connections. They are a stream so that `accept` is cancel-safe: if the caller stops
+/// waiting while a connection's user is being checked, the stream keeps that connection for the next
+/// call.
 struct OwnUserListener(Mutex<BoxStream<'static, Accepted>>);
 
 impl Listener for OwnUserListener {

@@ -155,8 +155,9 @@ impl Transport for Tcp {
     }
 }
 
-/// How much data may wait unsent in the kernel. Its default is megabytes: on a slow link, small requests would
-/// time out behind them. Data in flight does not count, so this does not limit a fast link.
+/// How much data may wait unsent in the kernel. The kernel's default is megabytes, and on a slow link,
+/// small requests would time out behind that much data. Data in flight does not count, so this does not
+/// limit a fast link.
 const MAX_UNSENT_BYTES: u32 = 32 << 10;
 
 pub(super) fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
@@ -166,9 +167,10 @@ pub(super) fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
     Ok(Box::new(stream))
 }
 
-/// `address`, unless it is not a loopback address and a test names one to take the place of all
-/// such (`ASPEN_TEST_OTHER_HOSTS`). Stored data names members on hosts that the test does not own.
-/// Release builds obey too, because the tests may run on them.
+/// The address to connect to in place of `address`. If `ASPEN_TEST_OTHER_HOSTS` holds an address, that
+/// address replaces every address that is not loopback. Tests need this, because their stored data
+/// names members on hosts that they do not own. Release builds honor the variable too, because the
+/// tests may run on them.
 fn address_to_dial(address: SocketAddr) -> SocketAddr {
     static WARNED: Once = Once::new();
     if address.ip().is_loopback() {

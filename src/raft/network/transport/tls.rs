@@ -42,7 +42,7 @@ const NAMES: SettingNames = SettingNames {
     certificate: "cluster.tls_certificate",
     key: "cluster.tls_key",
 };
-/// What the file of the authorities holds, and its configuration key, for errors.
+/// What the file of the CAs holds, and its configuration key, for errors.
 const AUTHORITIES: (&str, &str) = ("certificate", "cluster.tls_ca");
 /// What the file of revocation lists holds, and its configuration key, for errors.
 const REVOKED: (&str, &str) = ("certificate revocation list", "cluster.tls_crl");
@@ -223,11 +223,8 @@ fn is_for_node(certificate: &CertificateDer<'_>, id: u64) -> bool {
     named().is_some() && certificate::allows_server_and_client_auth(certificate)
 }
 
-/// Loads the secret or the certificates of node `id`, as a start or a reload would. Returns
-/// warnings about them, one sentence each.
-///
-/// # Errors
-/// When a file cannot be read or used.
+/// Loads the secret or the certificates of node `id`, as a start or a reload would. Returns warnings
+/// about them, one sentence each.
 pub(crate) fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>, TlsError> {
     read(id, protection).map(|(_, warnings)| warnings)
 }
@@ -289,13 +286,13 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
     };
     let refusal_without_lists = refusal(&*without_lists);
     // If the lists make a valid certificate fail without revoking it, a list is wrong: it names the
-    // certificate's authority, but that authority has not signed it.
+    // certificate's CA, but that CA has not signed it.
     if refusal_without_lists.is_none()
         && refusal(&*clients).is_some_and(|reason| reason != CertificateError::Revoked.into())
     {
         return Err(TlsError::RevokedByOther(path()));
     }
-    // Warn now if no trusted authority has signed this node's certificate. Existing connections
+    // Warn now if no trusted CA has signed this node's certificate. Existing connections
     // stay open, so the operator would otherwise notice only when a node restarts.
     if let Some(rustls::Error::InvalidCertificate(
         CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -333,7 +330,7 @@ fn derivation_error(error: impl std::fmt::Display) -> TlsError {
 /// Two verifiers of certificates: one for peers that listen, one for peers that connect.
 type Verifiers = (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>);
 
-/// Builds both verifiers. A revocation list covers one authority. An authority without a list has
+/// Builds both verifiers. A revocation list covers one CA. A CA without a list has
 /// no revoked certificates.
 fn verifiers(
     authorities: RootCertStore,
@@ -365,7 +362,7 @@ fn configure(own: OwnCertificate, verifiers: Verifiers) -> Result<Current, rustl
         .with_webpki_verifier(servers)
         .with_client_auth_cert(own.chain, own.key)?;
     client.resumption = Resumption::disabled();
-    // The server's name would be sent unencrypted.
+    // SNI would send the server's name unencrypted.
     client.enable_sni = false;
     Ok(Current {
         acceptor: Arc::new(server).into(),
