@@ -17,7 +17,7 @@ use crate::os::seccomp;
 /// Why a file can be neither renamed, removed nor replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Something is mounted on it.
+    /// Something is mounted on the file.
     Mount,
     /// It has the attribute `i` (`chattr +i`).
     Immutable,
@@ -136,7 +136,9 @@ pub(crate) fn quota_left(dir: &Path) -> Option<u64> {
         .min()
 }
 
-/// `quotactl_fd` is not in `@system-service`. Under a filter, it is tried only if a mount has quotas.
+/// Whether calling `quotactl_fd` is safe and useful. The call is not in systemd's `@system-service` set, so
+/// a seccomp filter may kill the process for it. Under a filter, it is used only if a mount has quotas and
+/// a probe survives the call.
 fn may_ask_for_quota() -> bool {
     const OPTIONS: [&str; 4] = ["usrquota", "grpquota", "usrjquota", "grpjquota"];
     const MAX_BYTES: u64 = 16 << 20;
@@ -150,7 +152,7 @@ fn may_ask_for_quota() -> bool {
         && seccomp::survives(libc::SYS_quotactl_fd).unwrap_or(false)
 }
 
-/// See `quotactl_fd(2)`.
+/// Bytes left before the hard limit of the user or group `id`; `kind` says which. See `quotactl_fd(2)`.
 fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
     /// The unit of a quota limit, in bytes.
     const BLOCK: u64 = 1024;

@@ -41,7 +41,7 @@ static HELD: RwLock<Vec<Weak<HeldDirectory>>> = RwLock::new(Vec::new());
 /// How long to try to open a file on which another program has a lease. The kernel ends the lease
 /// after 45 seconds (/proc/sys/fs/lease-break-time).
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two such tries.
+/// The pause between two attempts to open a file that has a lease.
 const LEASE_POLL: Duration = Duration::from_millis(5);
 
 /// Device and inode: what a name leads to.
@@ -188,7 +188,7 @@ pub(super) fn open_directory(path: &Path) -> io::Result<File> {
     Ok(nix::fcntl::open(path, flags, Mode::empty())?.into())
 }
 
-/// The directory of a path: one that is held, or one that was opened for this operation.
+/// The directory of a path: either held open, or opened for this one operation.
 enum Directory {
     Held(Arc<HeldDirectory>),
     Opened(File),
@@ -351,7 +351,7 @@ impl<'p> DirectoryEntry<'p> {
         Ok(openat(self.dir(), self.name, flags, Mode::empty())?.into())
     }
 
-    /// Fails unless it is a directory, or a link to one.
+    /// Fails unless this name is a directory, or a symbolic link to a directory.
     fn require_directory(&self) -> io::Result<()> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         match openat(self.dir(), self.name, flags, Mode::empty()) {
@@ -367,8 +367,8 @@ impl<'p> DirectoryEntry<'p> {
         }
     }
 
-    /// Makes the directory's owner the owner of a file or directory that root has made. A root that
-    /// may not (no `CAP_CHOWN`, or NFS's `root_squash`) keeps it, as any other user does.
+    /// Gives a file or directory that root has made to the owner of the directory. If root may not change
+    /// owners (no `CAP_CHOWN`, or NFS's `root_squash`), root keeps the file, as any other user does.
     fn give_to_owner(&self, made: &File) -> io::Result<()> {
         let dir = self.directory.file().metadata()?;
         if !nix::unistd::geteuid().is_root() || dir.uid() == made.metadata()?.uid() {
@@ -404,13 +404,13 @@ impl<'p> DirectoryEntry<'p> {
         metadata_at(self.dir(), self.name)
     }
 
-    /// Its key in [`WATCHED`].
+    /// The key of this entry in [`WATCHED`].
     fn key(&self) -> io::Result<(FileId, OsString)> {
         let dir = identity(&self.directory.file().metadata()?);
         Ok((dir, self.name.to_owned()))
     }
 
-    /// Renames it to `to`. If `to` exists: without flags it is replaced, `RENAME_NOREPLACE` fails,
+    /// Renames this entry to `to`. If `to` exists: without flags it is replaced, `RENAME_NOREPLACE` fails,
     /// and `RENAME_EXCHANGE` swaps the two.
     pub(super) fn rename(&self, to: &DirectoryEntry<'_>, flags: RenameFlags) -> io::Result<()> {
         let (old, new, metadata) = (self.key()?, to.key()?, self.metadata()?);
@@ -458,7 +458,7 @@ impl<'p> DirectoryEntry<'p> {
         }
     }
 
-    /// What the link leads to.
+    /// The target of the symbolic link that has this name.
     pub(super) fn target(&self) -> io::Result<OsString> {
         Ok(readlinkat(self.dir(), self.name)?)
     }

@@ -166,8 +166,10 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
 #[cfg(not(debug_assertions))]
 pub(super) fn crash_point(_operation: &str, _path: &Path) {}
 
-/// In a debug build, this thread waits here while the file `ASPEN_TEST_HOLD_FILE` names this point.
-/// The other threads run on. A file of the point's name beside it shows that the point is reached.
+/// A pause point for tests. In a debug build, the calling thread waits here for as long as the file
+/// `ASPEN_TEST_HOLD_FILE` contains this point's name, which is the operation and the file name. The other
+/// threads keep running. To show the test that the point is reached, the thread creates a file with the
+/// point's name in the same directory.
 #[allow(clippy::disallowed_methods)] // a test's own files
 pub(crate) fn test_pause_point(operation: &str, path: &Path) {
     if cfg!(debug_assertions)
@@ -185,7 +187,7 @@ pub(crate) fn test_pause_point(operation: &str, path: &Path) {
 }
 
 /// Creates a file that must not exist yet, readable by its owner alone. The
-/// name is not durable before [`fsync_parent`].
+/// name is not durable before `fsync_parent`.
 ///
 /// # Errors
 /// When it exists or cannot be created.
@@ -198,8 +200,8 @@ fn create(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.create(OFlag::O_RDWR, FILE_MODE)
 }
 
-/// Opens or creates a file that holds no data, and may be lost. So this has no crash point, and the name is
-/// not durable before [`fsync_parent`].
+/// Opens or creates a file that holds none of the node's data, and whose loss does no harm. So this
+/// function has no crash point. The name is not durable before [`fsync_parent`].
 pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.open_or_create(OFlag::O_RDWR, FILE_MODE)
 }
@@ -226,9 +228,6 @@ pub(crate) fn create_unnamed(dir: &Path) -> Result<File> {
 /// Watches the name of a file that is in use: [`LockedDir::check`](super::lock::LockedDir::check)
 /// fails once `path` leads to another file or to none, unless an operation of this module changed
 /// it. Does nothing if the directory is not locked or the name does not exist.
-///
-/// # Errors
-/// When the file's metadata cannot be read.
 pub(crate) fn watch(path: &Path) -> Result<()> {
     context(directory_handle::watch(path), "read the metadata of", path)
 }
@@ -259,9 +258,6 @@ pub(crate) fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result
 /// Creates a file, readable by its owner alone, in place of any that has its name. The name is
 /// durable. This is for a file that is ignored until another file refers to it, such as the Raft
 /// log's write-ahead log. A crash in this function does no harm, so it has no crash point.
-///
-/// # Errors
-/// When the old file cannot be removed, or the new one cannot be created.
 pub(crate) fn create_spare(path: &Path) -> Result<File> {
     remove_spare(path)?;
     let file = context(create(path), "create", path)?;
@@ -272,9 +268,6 @@ pub(crate) fn create_spare(path: &Path) -> Result<File> {
 
 /// Removes a file that `create_spare` or `open_or_create` made, if it exists. Not durable before
 /// [`fsync_parent`].
-///
-/// # Errors
-/// When it is there and cannot be removed.
 pub(crate) fn remove_spare(path: &Path) -> Result<()> {
     context(unlink(path), "remove", path).map(|_| ())
 }
@@ -289,9 +282,6 @@ fn unlink(path: &Path) -> io::Result<bool> {
 }
 
 /// Creates a directory, its missing parents too, for the owner and its group.
-///
-/// # Errors
-/// When it cannot be created, or something else has its name.
 pub(crate) fn create_dir(path: &Path) -> Result<()> {
     if is_dir(path) {
         return Ok(());
@@ -326,9 +316,6 @@ pub(crate) fn wait_for_disk(file: &File) {
 }
 
 /// Makes the names in the directory that holds `path` durable.
-///
-/// # Errors
-/// When the directory cannot be opened or its device reports an error.
 pub(crate) fn fsync_parent(path: &Path) -> Result<()> {
     let dir = parent(path);
     crash_point("fsync directory", dir);
@@ -389,9 +376,6 @@ pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
 
 /// Removes a file. A missing file is not an error: the result is then `false`. Not durable before
 /// [`fsync_parent`].
-///
-/// # Errors
-/// When it is there and cannot be removed.
 pub(crate) fn remove(path: &Path) -> Result<bool> {
     crash_point("remove", path);
     context(unlink(path), "remove", path)
@@ -424,9 +408,6 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 
 /// Bytes free for this process on the file system that holds `dir`; `None` if the file system does
 /// not know its size (some FUSE and network file systems).
-///
-/// # Errors
-/// When the file system cannot be asked.
 pub(crate) fn free_space(dir: &Path) -> Result<Option<u64>> {
     let stat = nix::sys::statvfs::statvfs(dir).map_err(io::Error::from);
     let stat = context(stat, "ask for the free space of", dir)?;
@@ -443,8 +424,8 @@ pub(crate) fn free_inodes(dir: &Path) -> Option<u64> {
     limited_inodes(stat.files(), free)
 }
 
-/// The inodes that are left, given the total number of inodes and the numbers of free blocks and
-/// inodes.
+/// The inodes that are left, given the total number of inodes and the numbers of free blocks and inodes.
+/// `None` if inodes are not what limits the number of files.
 fn limited_inodes(all: u64, (blocks, inodes): (u64, u64)) -> Option<u64> {
     // btrfs has no limit on inodes, and reports a total of 0. XFS makes inodes from free blocks: if
     // no block is free, the real problem is space, not inodes.

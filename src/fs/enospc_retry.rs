@@ -42,7 +42,7 @@ struct RetryState {
 }
 
 impl EnospcRetry {
-    /// For the Raft log. Only threads that have called
+    /// Makes the retry state of the Raft log, in which only threads that have called
     /// [`register_thread`](Self::register_thread) wait.
     pub(crate) fn for_log() -> Self {
         let retry = Self::default();
@@ -68,8 +68,8 @@ impl EnospcRetry {
         self.state.lock().reason.clone()
     }
 
-    /// Repeats `work` while it fails for lack of space. `exhausted` tells which space ran out, or
-    /// `None` for another error. There is no retry after [`end`](Self::end), or in a thread that is
+    /// Repeats `work` while it fails for lack of space. `exhausted` returns the kind of space that ran out,
+    /// or `None` for any other error. There is no retry after [`end`](Self::end), or in a thread that is
     /// not allowed to wait.
     pub(crate) fn retry<T, E: Error + 'static>(
         &self,
@@ -89,7 +89,7 @@ impl EnospcRetry {
         if waited {
             let mut state = self.state.lock();
             state.waiting_calls -= 1;
-            // Another call may need more space than this one, and still wait.
+            // Another call may need more space than this call did, and still be waiting.
             if state.waiting_calls == 0 {
                 state.reason = None;
             }

@@ -32,12 +32,12 @@ const MAX_OWNER_BYTES: usize = 200;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is in use by another process ({owner}); stop it, then try again", path.display())]
     Held {
         /// The data directory.
         path: PathBuf,
-        /// Pid and program of that process, or a text that says that it recorded none.
+        /// The process ID and program of the holder, or a text that says that the holder recorded neither.
         owner: String,
     },
     /// A file that is in use, or the whole directory, was taken away.
@@ -131,6 +131,7 @@ pub struct LockedDir {
     note: Option<String>,
     /// Every path in the directory is resolved through this handle.
     held: Arc<HeldDirectory>,
+    /// A legacy node's `metadata.redb`, if it exists. Its shared lock keeps a legacy node from starting.
     _legacy_metadata: Option<File>,
 }
 
@@ -142,7 +143,7 @@ impl LockedDir {
     }
 
     /// Checks that the directory is still the one that was locked, and that every
-    /// [watched](durable::watch) data file in it still has its name. No other operation would
+    /// watched data file in it (`durable::watch`) still has its name. No other operation would
     /// notice a removal: writes and syncs to a removed file succeed, but the data is lost when the
     /// process ends.
     ///
@@ -215,7 +216,7 @@ pub(crate) fn require_unused(dir: &DataDir) -> Result<(), LockError> {
     }
 }
 
-/// Fails if a legacy node runs in `dir`. None can start there while the returned file is open.
+/// Fails if a legacy node runs in `dir`. No legacy node can start there while the returned file is open.
 fn exclude_legacy_node(dir: &DataDir) -> Result<Option<File>, LockError> {
     let lock = |path: PathBuf| match durable::open(&path) {
         Ok(file) if !share(&file) => Err(LockError::Held {
@@ -229,7 +230,7 @@ fn exclude_legacy_node(dir: &DataDir) -> Result<Option<File>, LockError> {
     Ok(metadata)
 }
 
-/// Takes a shared lock. False only if another process has an exclusive one.
+/// Tries to take a shared lock. Returns false only if another process has an exclusive lock.
 fn share(file: &File) -> bool {
     !fs2::FileExt::try_lock_shared(file).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
 }
@@ -280,9 +281,6 @@ pub(crate) fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Resul
 }
 
 /// The argument of `fcntl(2)` for a byte-range lock.
-///
-/// # Errors
-/// Never on Linux, where the constants fit.
 pub(crate) fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
     Ok(flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,

@@ -1,16 +1,27 @@
 //! The data directory: the names of its files, its lock, and every operation that changes it.
 //!
-//! - `names`, `lock`: what its files are called, and the lock that one process holds.
-//! - `durable`: creates, renames and removes files. It accesses them through `directory_handle`;
-//!   SQLite accesses them through `sqlite_vfs`.
-//! - `temporary_file`: a file that gets its name only when it is complete.
+//! A power cut can interrupt any operation, and another program can rename or replace a file at any moment.
+//! The other modules leave both problems to this one. It reaches each file through an open handle of the
+//! file's directory, and each function of `durable` says when its result survives a power cut.
+//!
+//! - `names`: what the files in the data directory are called.
+//! - `lock`: the lock that admits one process at a time to the data directory.
+//! - `durable`: creates, copies, renames, syncs and removes files.
+//! - `directory_handle`: the open directory handles through which `durable` and `sqlite::vfs` reach files.
+//! - `temporary_file`: a file that gets its final name only when it is complete.
+//! - `same_file`: renames or replaces a file only if it is still the file that was examined.
 //! - `open_elsewhere`: whether another program has a file open.
-//! - `page_cache`: what the kernel has cached of a file, and whether the disk still holds that.
-//! - `same_file`: whether a file is still the one that was examined.
+//! - `page_cache`: what the kernel has cached of a file, and whether the disk holds the same bytes.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
-//! - `privacy`: closes the files of other programs to other users.
-//! - `reserve`: the space that a node keeps free.
-//! - `shell_quote`: paths, quoted for the commands that messages print.
+//! - `privacy`: takes away other users' access to files that Aspen has not made itself.
+//! - `reserve`: estimates the space that a node keeps free.
+//! - `enospc_retry`: repeats an operation that failed because the disk is full.
+//! - `shell_quote`: quotes paths for the commands that messages print.
+//!
+//! Invariants:
+//!
+//! - A data file is a regular file. A symbolic link in its place is refused, not followed.
+//! - A data file that root creates belongs to the owner of the directory, if root may change owners.
 
 pub(crate) mod attributes_and_quota;
 pub(crate) mod directory_handle;
@@ -26,8 +37,9 @@ pub(crate) mod same_file;
 pub(crate) mod shell_quote;
 pub(crate) mod temporary_file;
 
-/// What optional files, such as those of a sort, leave free of a volume. The reserve of a node
-/// derives from it (`store::disk_reserve`).
+/// The space that optional files, such as the file of a sort, must leave free on a volume. The reserve of a
+/// node is derived from this figure (`store::disk_reserve`).
 pub(crate) const RESERVE_BYTES: u64 = 64 << 20;
-/// With this much more than a migration asks for, a node takes writes, on a volume of any size.
+/// If this much space is free in addition to what a migration asks for, the node accepts writes after the
+/// migration, on a volume of any size.
 pub(crate) const ROOM_FOR_WRITES_BYTES: u64 = 100 << 20;

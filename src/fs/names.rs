@@ -1,4 +1,22 @@
-//! Every file name in the data directory, in one place.
+//! The names of the files in the data directory, in one place.
+//!
+//! - State machine: `state-machine.redb`, `state-machine.db`, `state-machine.db.applied`,
+//!   `memory-snapshot.db`.
+//! - Raft log: `raft-log.redb`, `raft-log.journal`.
+//! - Files of a legacy node: `raft-log.db`, `metadata.redb`.
+//! - Lock: `aspen.lock`.
+//! - Histories: `migrations.jsonl`, `recoveries.jsonl`.
+//! - Markers: `restore-unfinished`, `configuration-pending`, `keys-closed`, `live-migration-unfinished`,
+//!   `start-empty`.
+//! - Temporary databases: `copy.db.aspen-tmp`, `received.db.aspen-tmp`, `changes.db.aspen-tmp`.
+//! - Directories of replaced files: their names begin with `set-aside`.
+//! - Suffixes of Aspen: `.aspen-tmp`, `.aspen-retired`, `.aspen-exchange`, `.backup.aspen-tmp`, and
+//!   `.backup-` with a time stamp.
+//! - Suffixes of SQLite: `-wal`, `-shm`, `-journal`.
+//!
+//! Two tests read this file as text. `tests/project/documentation.rs` looks for the string literal of each
+//! data file that the manual names, and `tests/migration/planted_links.rs` collects the names from the
+//! lines that define a `pub` constant.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +24,8 @@ use std::path::{Path, PathBuf};
 pub const STATE_MACHINE_REDB: &str = "state-machine.redb";
 /// The state machine, in SQLite.
 pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
-/// Says what the write-ahead log of the SQLite state machine must hold. A clean stop removes it.
+/// Records what the write-ahead log of the SQLite state machine must hold, so that a start notices if that
+/// log may have lost commits. A clean stop removes the file.
 const APPLIED_FILE: &str = "state-machine.db.applied";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
@@ -14,7 +33,7 @@ pub const RAFT_LOG: &str = "raft-log.redb";
 pub(crate) const RAFT_LOG_WAL: &str = "raft-log.journal";
 /// The Raft log of a legacy node on SQLite. It is a redb file all the same.
 pub(crate) const LEGACY_SQLITE_LOG: &str = "raft-log.db";
-/// The file in which a legacy node keeps its id, whatever its backend.
+/// The file in which a legacy node keeps its ID, whatever its backend.
 pub(crate) const LEGACY_METADATA: &str = "metadata.redb";
 /// The data-directory lock; never unlinked.
 pub const LOCK: &str = "aspen.lock";
@@ -24,12 +43,16 @@ pub const HISTORY: &str = "migrations.jsonl";
 pub(crate) const RECOVERIES: &str = "recoveries.jsonl";
 /// Exists until a restore into the directory has finished.
 pub(crate) const RESTORING: &str = "restore-unfinished";
-/// Exists while the configuration file still names the old backend, because it could not be written.
+/// Exists while the configuration file still names the old backend, because the migration could not rewrite
+/// the configuration file.
 pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
-/// The node has run with `http.insecure` and a token for keys, so that setting alone opens no key.
+/// Records that the node has run with both `http.insecure` and a token for keys. While this file exists,
+/// removing the last token does not open the keys to everyone, unless `http.open_keys` is set.
 pub(crate) const KEYS_CLOSED: &str = "keys-closed";
+/// Exists while the state machine lacks the writes since a live migration began.
 const LIVE_UNFINISHED: &str = "live-migration-unfinished";
-/// Made by the operator: the next start may be empty, whatever signs of data it sees.
+/// Made by the operator: the node may start with an empty state machine, even if it finds signs of earlier
+/// data.
 pub(crate) const START_EMPTY: &str = "start-empty";
 
 /// The beginning of the name of a directory with the files that a procedure has replaced.
@@ -46,7 +69,7 @@ pub(crate) const BACKUP_INFIX: &str = ".backup-";
 pub struct DataDir(PathBuf);
 
 impl DataDir {
-    /// Names the directory; nothing is read.
+    /// Wraps the path of a data directory. Does not access the file system.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
@@ -109,13 +132,13 @@ impl DataDir {
         self.0.join(HISTORY)
     }
 
-    /// See [`RECOVERIES`].
+    /// The history of the new clusters that were begun in this directory.
     #[must_use]
     pub fn recoveries(&self) -> PathBuf {
         self.0.join(RECOVERIES)
     }
 
-    /// See [`RESTORING`].
+    /// The marker that exists until a restore into the directory has finished.
     #[must_use]
     pub fn restoring(&self) -> PathBuf {
         self.0.join(RESTORING)
@@ -155,8 +178,9 @@ pub(crate) fn is_among(path: &Path, files: &[PathBuf]) -> bool {
     files.iter().any(|it| it.file_name() == path.file_name())
 }
 
-/// Whether `name` is that of a state machine or a Raft log, of a backup or a temporary file of one, or
-/// of a note about them. The lock and a legacy node's `metadata.redb` are none of these.
+/// Whether `name` is the name of a state machine or a Raft log, of their backups or temporary files, or of
+/// a history or a marker that describes them. The lock, `keys-closed` and a legacy node's `metadata.redb`
+/// do not count.
 pub(crate) fn is_data_file(name: &str) -> bool {
     let is_note = [
         HISTORY,
@@ -233,8 +257,9 @@ impl DataDir {
         temporary(&self.0.join("copy.db"))
     }
 
-    /// Where a database without page checksums is copied. After the exchange, it names that database
-    /// until that becomes a backup, so it is no [`TEMPORARY`] name.
+    /// Where a database without page checksums is copied to add them. The copy and the old database then
+    /// exchange their names, so the old database has this name until it becomes a backup. A start must not
+    /// remove that file, so the name does not end in [`TEMPORARY`].
     pub(crate) fn exchange_path(&self) -> PathBuf {
         with_suffix(&self.sqlite(), ".aspen-exchange")
     }
@@ -245,7 +270,7 @@ impl DataDir {
         temporary(&self.0.join("received.db"))
     }
 
-    /// Where a live migration keeps the changes that it serves until its switch.
+    /// Where a live migration keeps the writes that are applied before the SQLite copy takes over.
     pub(crate) fn changes_path(&self) -> PathBuf {
         temporary(&self.0.join("changes.db"))
     }
@@ -271,7 +296,7 @@ impl DataDir {
     }
 }
 
-/// The name under which a backup of `path` is made.
+/// The temporary name of a backup of `path`, while the backup is being made.
 #[must_use]
 pub(crate) fn temporary_backup(path: &Path) -> PathBuf {
     temporary(&with_suffix(path, ".backup"))

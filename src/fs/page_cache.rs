@@ -1,8 +1,8 @@
 //! Lets a check of a file see the disk, and not only what the kernel has cached of it.
 //!
-//! Dropping the whole cache would do that, but a node that serves would then wait for the disk. So the
-//! cached pages are compared with the disk, and only a piece in which they differ is dropped. A race
-//! with a writer drops a piece needlessly, which does no harm.
+//! Dropping the file's whole cache would achieve that, but a serving node would then have to wait for the
+//! disk. So the cached pages are compared with the disk piece by piece, and only a piece that differs is
+//! dropped. A race with a writer drops a piece needlessly, which does no harm.
 
 use std::fs::File;
 use std::io::IoSliceMut;
@@ -19,25 +19,28 @@ use super::durable;
 use crate::os::buffer::ALIGNMENT;
 use crate::os::seccomp;
 
-/// A multiple of the largest page that the kernel caches, which it drops only as a whole.
+/// Bytes that are compared and dropped at once. This is a multiple of the largest page that the kernel
+/// caches, because the kernel drops a page only as a whole.
 const PIECE_BYTES: usize = 2 << 20;
 
-/// Opens `path` for reads that bypass the page cache; `None` if its file system has none.
+/// Opens `path` for reads that bypass the page cache. `None` if that fails, for example because the file
+/// system has no direct I/O.
 pub(crate) fn open_direct(path: &Path) -> Option<File> {
     let entry = DirectoryEntry::of(path).ok()?;
     entry.open(OFlag::O_RDONLY | OFlag::O_DIRECT).ok()
 }
 
-/// Whether the kernel has cached the byte at `offset`; false if the file system cannot tell. Unlike
-/// `mincore`, this call is in `@system-service`.
+/// Whether the kernel has cached the byte at `offset`; false if the file system cannot tell. This uses
+/// `preadv2`, which systemd's `@system-service` filter allows, unlike `mincore`.
 pub(crate) fn is_cached(file: &File, offset: u64) -> bool {
     let mut byte = [0];
     let buffers = &mut [IoSliceMut::new(&mut byte)];
     preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(1)
 }
 
-/// Drops from the cache what the disk does not hold, or cannot read. Returns whether there was any.
-/// `cached` and `direct` are the same file. `stopped` is asked before each piece.
+/// Drops from the page cache each piece that differs from the disk, or that the disk cannot read. Returns
+/// whether there was such a piece. `cached` and `direct` are the same file, opened normally and with
+/// [`open_direct`]. `stopped` is called before each piece.
 pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> bool) -> bool {
     let mut buffer = vec![0; PIECE_BYTES + ALIGNMENT];
     let start = buffer.as_ptr().align_offset(ALIGNMENT);
@@ -49,7 +52,7 @@ pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> boo
         if stopped() {
             break;
         }
-        // The check reads all other pages from the disk anyway.
+        // The caller's check reads a piece that is not cached from the disk anyway.
         if !has_cached_page(cached, at) {
             continue;
         }
@@ -61,7 +64,7 @@ pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> boo
                 let common = read.min(other);
                 on_disk[..common] == in_cache[..common]
             }
-            // The file system takes the flag, but has no direct I/O.
+            // The file system accepted `O_DIRECT`, but does not support direct I/O.
             (Err(error), _) if error.kind() == std::io::ErrorKind::InvalidInput => return false,
             _ => false,
         };
@@ -73,9 +76,9 @@ pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> boo
     was_stale
 }
 
-/// Whether the cache has a page of the piece at `at`, or the kernel does not tell.
+/// Whether the page cache holds any page of the piece at `at`. Also true if the kernel cannot be asked.
 fn has_cached_page(file: &File, at: u64) -> bool {
-    // `mincore` is not in `@system-service`.
+    // systemd's `@system-service` filter does not allow `mincore`.
     if seccomp::is_active() {
         return true;
     }

@@ -1,4 +1,5 @@
-//! Closes files that Aspen has not made itself to other users.
+//! Takes away other users' access to files that Aspen has not made itself. To *close* a file here means to
+//! remove permission bits from its mode.
 //!
 //! A change is not synced, because every start repeats it.
 
@@ -15,10 +16,11 @@ const OTHERS: u32 = 0o007;
 const GROUP_AND_OTHERS: u32 = 0o077;
 const STICKY: u32 = 0o1000;
 
-/// Leaves the node's files to their owner alone, also those in the directories right below `dir`, where
-/// operators keep old copies. Returns the files that every user can still use.
+/// Restricts the node's data files to their owner. That includes the data files in the directories right
+/// below `dir`, where operators keep old copies. Returns the files that every user can still access.
 ///
-/// This process must not have a SQLite database open there: closing any descriptor of a file drops its locks.
+/// This process must not have a SQLite database open in `dir`: this function opens files, and closing any
+/// descriptor of a file releases the process's POSIX locks on that file.
 pub(crate) fn close_data_dir(dir: &DataDir) -> Vec<PathBuf> {
     let mut files = entries(dir.path());
     let is_dir = |path: &&PathBuf| durable::metadata(path).is_ok_and(|it| it.is_dir());
@@ -31,19 +33,20 @@ pub(crate) fn close_data_dir(dir: &DataDir) -> Vec<PathBuf> {
     files
 }
 
-/// Leaves the file to which `path` leads to its owner and its group, through which the node or `aspenctl`
-/// may read it. Returns false if every user can still use it.
+/// Restricts the file that `path` leads to, so that only its owner and its group can access it. The node or
+/// `aspenctl` may read the file through the group. Returns false if every user can still access the file.
 pub(crate) fn close_to_others(path: &Path) -> bool {
     durable::follow(path).map_or(true, |file| close(&file, OTHERS))
 }
 
-/// The same for a file that is open.
+/// Like [`close_to_others`], for a file that is already open.
 pub(crate) fn close_open_file(file: &File) -> io::Result<()> {
     remove_permissions(file, OTHERS)
 }
 
-/// For root: lets the node read a file through its `group` instead of as any user. A link is not followed,
-/// and a file that a group other than root's reads stays as it is.
+/// For root: gives a world-readable file to the node's `group`, and takes away the access of other users. A
+/// symbolic link is not followed. A file stays as it is if it has several hard links, or if its group is
+/// neither root's nor `group`.
 pub(crate) fn leave_to_group(path: &Path, group: u32) -> io::Result<()> {
     let file = durable::open(path)?;
     let found = file.metadata()?;
@@ -67,11 +70,12 @@ fn holds_data(file: &Path) -> bool {
         || name == names::LEGACY_METADATA
 }
 
-/// Returns false if `path` is a regular file, and every user can still use it.
+/// Removes the bits `permissions` from the mode of `path`. Returns false if `path` is a regular file that
+/// every user can still access.
 fn close(path: &Path, permissions: u32) -> bool {
     let has = |bits| durable::require_file(path).is_ok_and(|it| it.mode() & bits != 0);
     if has(permissions) {
-        // The mode tells the result. Some file systems ignore the call.
+        // The error is ignored, and the mode is read again below: some file systems ignore the call.
         let _ = durable::open(path).and_then(|file| remove_permissions(&file, permissions));
     }
     !has(OTHERS)
@@ -79,15 +83,17 @@ fn close(path: &Path, permissions: u32) -> bool {
 
 fn remove_permissions(file: &File, permissions: u32) -> io::Result<()> {
     let found = file.metadata()?;
-    // Another name may be in a snapshot that a backup program reads, or lead root to a file of the system.
+    // A file with several hard links is left alone. Another link may be in a snapshot that a backup program
+    // reads, or may have been made so that root changes a system file.
     if !found.is_file() || found.nlink() > 1 || found.mode() & permissions == 0 {
         return Ok(());
     }
     file.set_permissions(Permissions::from_mode(found.mode() & !permissions))
 }
 
-/// Hides files whose mode cannot be changed, such as a copy that root has made. Returns whether others
-/// are kept out of `dir`. A directory that is root's, or is shared like `/tmp`, stays as it is.
+/// Keeps other users out of `dir`, to hide files whose mode cannot be changed, such as a copy that root has
+/// made. Returns whether they are kept out. A directory that is root's, or is shared like `/tmp`, stays as
+/// it is.
 fn close_directory(dir: &Path) -> io::Result<bool> {
     let opened = directory_handle::open_to_read(dir)?;
     let found = opened.metadata()?;

@@ -8,20 +8,22 @@ use nix::sys::statvfs::statvfs;
 
 use super::RESERVE_BYTES;
 
-/// On a small file system, two units are its size divided by this: 5 %, as in ext4.
+/// On a small file system, two [`unit()`]s are the file system's size divided by this number. That is 5 %,
+/// as much as ext4 reserves.
 const DIVISOR: u64 = 20;
 /// The smallest `unit`. The reserve then has room for the largest batch of deletes.
 pub(crate) const MIN_UNIT_BYTES: u64 = 4 << 20;
 
-/// The free bytes and the size of the file system that holds `dir`; `None` where it cannot be asked
-/// or does not know its size.
+/// The free bytes and the size of the file system that holds `dir`; `None` if the file system cannot be
+/// queried or does not know its size.
 pub(crate) fn volume(dir: &Path) -> Option<(u64, u64)> {
     let stat = statvfs(dir).ok().filter(|stat| stat.blocks() > 0)?;
     let block = stat.fragment_size();
     Some((stat.blocks_available() * block, stat.blocks() * block))
 }
 
-/// The unit of a volume of `size` bytes: 2.5 %, from 4 to 32 MiB.
+/// The unit in which the reserve is measured on a volume of `size` bytes: 2.5 % of the volume, but at least
+/// 4 MiB and at most 32 MiB.
 pub(crate) fn unit(size: u64) -> u64 {
     (RESERVE_BYTES.min(size / DIVISOR) / 2).max(MIN_UNIT_BYTES)
 }

@@ -30,9 +30,6 @@ pub(crate) struct ExaminedFile {
 
 impl ExaminedFile {
     /// Keeps `file` open, and records its current metadata.
-    ///
-    /// # Errors
-    /// When its metadata cannot be read.
     pub(crate) fn new(file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Self {
@@ -43,7 +40,7 @@ impl ExaminedFile {
         })
     }
 
-    /// The file.
+    /// The open file.
     #[must_use]
     pub(crate) fn file(&self) -> &File {
         &self.file
@@ -57,10 +54,7 @@ impl ExaminedFile {
         durable::is_name_of(path, &self.file)
     }
 
-    /// Whether its length and its modification time are the same as when it was examined.
-    ///
-    /// # Errors
-    /// When its metadata cannot be read.
+    /// Whether the file's length and modification time are the same as when it was examined.
     pub(crate) fn is_unchanged(&self) -> io::Result<bool> {
         let metadata = self.file.metadata()?;
         let now = (metadata.len(), (metadata.mtime(), metadata.mtime_nsec()));
@@ -73,10 +67,7 @@ impl ExaminedFile {
         self.inode == other.inode
     }
 
-    /// Its number of hard links.
-    ///
-    /// # Errors
-    /// When its metadata cannot be read.
+    /// The file's number of hard links.
     pub(crate) fn link_count(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.nlink())
     }
@@ -118,8 +109,8 @@ impl ExaminedFile {
         context(self.file.set_permissions(private), "set the mode of", path)
     }
 
-    /// Renames it from `from` to `to`, which must not exist. False if `from` leads to another file,
-    /// which then keeps that name.
+    /// Renames this file from `from` to `to`, which must not exist. Returns false if `from` leads to
+    /// another file, which then keeps that name.
     ///
     /// # Errors
     /// When `from` does not exist, `to` exists, or the file system refuses.
@@ -135,9 +126,6 @@ impl ExaminedFile {
     /// Replaces this file at `path` with the file `new`. This file then has the name `new`, or no
     /// name if the file system cannot exchange names. False if `path` leads to another file, which
     /// keeps that name.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub(crate) fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         if !context(self.is_at(path), "read the metadata of", path)? {
             return Ok(false);
@@ -160,9 +148,6 @@ impl ExaminedFile {
 
     /// Replaces this file at `path` with the file `new`, and unlinks this file. Durable after
     /// [`durable::fsync_parent`]. False if `path` leads to another file, which keeps that name.
-    ///
-    /// # Errors
-    /// When the file system refuses.
     pub(crate) fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         let replaced = self.replace(path, new)?;
         if replaced {
@@ -198,10 +183,11 @@ impl ExaminedFile {
         })
     }
 
-    /// Lets the file `original` take the place of this file at `path`, with this file's content,
-    /// `bytes`. `original` is written in place, so it keeps its owner and its attributes, and `path`
-    /// is whole at any time. If `original` has a further name, or another program has saved `path`
-    /// meanwhile, only the name `original` is removed.
+    /// Puts the file `original` in the place of this file at `path`, after writing this file's content,
+    /// `bytes`, into `original`. Because `original` is overwritten rather than created, it keeps its owner
+    /// and its attributes, and `path` leads to a complete file at all times. If `original` has another hard
+    /// link, or another program has saved `path` meanwhile, `path` stays and only the name `original` is
+    /// removed.
     ///
     /// # Errors
     /// When any step fails. The call can then be repeated.

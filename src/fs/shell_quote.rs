@@ -23,7 +23,7 @@ pub(crate) fn path(path: &Path) -> String {
 pub(crate) fn path_bytes(path: &Path) -> Vec<u8> {
     let bytes = path.as_os_str().as_bytes();
     let bytes = if bytes.starts_with(b"-") {
-        // A program would take it for an option.
+        // A program would take a path that begins with `-` for an option.
         [b"./".as_slice(), bytes].concat()
     } else {
         bytes.to_vec()

@@ -1,10 +1,10 @@
 //! A file that is being made. It has a reserved name until it is complete and renamed. If it still
 //! has that name when it is dropped, it is removed together with its SQLite companions.
 //!
-//! Its maker holds a shared lock. So a file of such a name that nobody has locked is the leftover of
-//! a killed program. On a network file system no lock is taken, because it would block SQLite's own.
-//! There, and where locks fail, the later of two makers replaces the file, and the earlier one fails
-//! before its rename.
+//! The process that makes the file holds a shared lock on it. So a file with a reserved name that nobody
+//! has locked is the leftover of a killed program. On a network file system no lock is taken, because the
+//! lock would block SQLite's own locks. There, and where locking fails, two processes can make the same
+//! file at once: the later process replaces the file, and the earlier process fails before its rename.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use super::durable::{self, DurableError};
 use super::{attributes_and_quota, names};
 
+/// A file under its reserved name. Dropping this value removes the file, unless it has been renamed.
 pub(crate) struct TemporaryFile {
     /// The reserved name.
     pub(crate) path: PathBuf,
-    /// It holds the lock, and identifies the inode that is to be renamed.
+    /// The open file, which holds the lock and identifies the inode that is to be renamed.
     pub(crate) file: File,
 }
 
@@ -28,7 +29,7 @@ pub(crate) enum TemporaryError {
 }
 
 impl TemporaryFile {
-    /// Makes an empty file beside `target`, in place of a leftover.
+    /// Makes an empty file under the reserved name for `target`. A leftover of that name is removed first.
     pub(crate) fn create(target: &Path) -> Result<Self, TemporaryError> {
         let path = names::temporary(target);
         remove_leftover(&path)?;
@@ -43,8 +44,9 @@ impl TemporaryFile {
         Ok(temporary)
     }
 
-    /// Locks the file, and fails if another program has taken it for a leftover. Call this before the
-    /// rename, and after redb had the file open: redb takes the same lock and releases it.
+    /// Locks the file. Fails if another program has mistaken the file for a leftover, and has locked or
+    /// removed it. Call this before the rename, and after redb had the file open: redb takes the same lock
+    /// and releases it.
     pub(crate) fn lock_and_check_name(&self) -> Result<(), TemporaryError> {
         if !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
             Ok(())
@@ -67,13 +69,13 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Removes the file with the reserved name `path`, unless its maker is alive.
+/// Removes the file with the reserved name `path`, unless the process that makes the file still runs.
 pub(crate) fn remove_leftover(path: &Path) -> Result<(), TemporaryError> {
     match &durable::open_to_write(path) {
         Ok(file) if is_held(file, fs2::FileExt::try_lock_exclusive) => {
             Err(TemporaryError::InUse(path.to_owned()))
         }
-        // Another program may make it at this moment.
+        // Only the companions are removed: another program may be creating `path` at this moment.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             remove_existing(names::sqlite_companions(path))
         }

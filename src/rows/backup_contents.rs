@@ -12,16 +12,16 @@ pub(crate) const CONTENTS_KEY: &str = "backup_contents";
 pub struct Contents {
     /// When the backup was made, RFC 3339, UTC.
     pub(crate) made_at: String,
-    /// How many keys.
+    /// The number of keys.
     pub keys: u64,
-    /// XXH3-128 of all pairs.
+    /// The digest (XXH3-128) of all pairs, in key order.
     pub checksum: String,
-    /// XXH3-128 of the records of idempotent writes.
+    /// The digest (XXH3-128) of the records of idempotent writes.
     pub(crate) idempotency_checksum: String,
-    /// XXH3-128 of the metadata and the ttls, without this summary.
+    /// The digest (XXH3-128) of the metadata and the TTLs, without this summary.
     pub(crate) metadata_checksum: String,
-    /// The cluster's id, as the node reported it; `None` if the node reported none. The id is saved
-    /// because a single node that runs on data of an older release lacks it in its state machine.
+    /// The cluster's ID, as the node reported it; `None` if the node reported none. The ID is saved because
+    /// a single node that runs on data of an older release has no cluster ID in its state machine.
     #[serde(default)]
     pub cluster_id: Option<String>,
 }

@@ -51,7 +51,7 @@ pub struct StepControl<'a, O: ?Sized> {
 }
 
 impl<'a, O: ?Sized> StepControl<'a, O> {
-    /// With a new stop flag.
+    /// Makes a control with its own stop flag, which is not set.
     pub fn new(observer: &'a O) -> Self {
         let stop = Arc::default();
         Self { observer, stop }
@@ -63,7 +63,8 @@ impl<'a, O: ?Sized> StepControl<'a, O> {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Lets the work under this control run to its end. Other controls still see a request to stop.
+    /// Detaches this control from the shared stop flag, so that the work under it runs to its end. Other
+    /// controls still see a request to stop.
     pub(crate) fn ignore_stop_requests(&mut self) {
         self.stop = Arc::default();
     }
@@ -81,7 +82,7 @@ impl<O: ?Sized> Clone for StepControl<'_, O> {
     }
 }
 
-/// The control of a copy, which knows nothing of a migration's other steps.
+/// The control of a copy. Its observer hears only of the copy, not of a migration's other steps.
 pub(crate) type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
 
 impl CopyControl<'_> {

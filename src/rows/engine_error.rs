@@ -1,15 +1,15 @@
-//! An error of SQLite or redb, in a form that names neither.
+//! Wraps an error of SQLite or redb in a type that depends on neither library.
 
 use std::error::Error;
 use std::fmt;
 
 use crate::os::exit::Exit;
 
-/// The reason that an engine gives for a failure. Code that knows the engine can downcast it.
+/// The reason that a backend gives for a failure. Code that knows the backend can downcast it.
 pub(crate) type Cause = Box<dyn Error + Send + Sync>;
 
-/// An error whose whole message comes from an engine's module. That module also chooses the exit code,
-/// which tells corruption from an I/O error, a lock and a missing permission.
+/// An error whose whole message comes from the module `sqlite` or `redb`. That module also chooses the exit
+/// code, which distinguishes corruption, an I/O error, a lock and a missing permission.
 #[derive(Debug)]
 pub struct EngineError {
     pub(crate) exit: Exit,

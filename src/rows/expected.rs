@@ -1,4 +1,5 @@
-//! Making the copy, in a temporary file, and verifying it.
+//! Compares a finished copy with what was read from its source. Each backend reads its copy back, and
+//! passes what it finds to these comparisons.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +88,8 @@ impl Expected<'_> {
     }
 }
 
-/// Compares metadata; the error names the first record that differs, or that one side lacks. A
-/// copy gets a checksum of its own.
+/// Compares metadata records. The error names the first record that differs, or that one side lacks. The
+/// record of the row checksum is skipped, because a copy gets a newly computed row checksum.
 pub(crate) fn compare_records(wanted: &Records, found: &Records) -> Result<(), TargetError> {
     let mut names = wanted.keys().chain(found.keys());
     let differs = names.find(|&name| name != CHECKSUM && wanted.get(name) != found.get(name));

@@ -101,7 +101,8 @@ impl Sorter {
         self.buffered.row(key, value)
     }
 
-    /// Ends the group that was read at `position` of the source.
+    /// Ends the current group. `position` identifies the group in the source: the offset of a redb leaf, or
+    /// a SQLite row ID.
     pub(crate) fn end_group(&mut self, position: u64) -> io::Result<()> {
         self.buffered.end_group(position);
         if self.buffered.bytes.len() < self.run_bytes {
@@ -132,8 +133,8 @@ impl Sorter {
         written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
-    /// finds them in another order fails.
+    /// Writes the last run. `order` is the [`OrderHash`] of the groups' positions, in the order of the
+    /// source's tree or index. [`Sorted::scan`] fails if the merge yields the groups in another order.
     pub(crate) fn finish(mut self, order: u64) -> io::Result<Sorted> {
         if !self.buffered.ranges.is_empty() {
             self.end_run()?;
@@ -155,8 +156,8 @@ struct Groups {
 }
 
 impl Groups {
-    /// Has room for a run and for the group that ends it. A buffer that grows step by step leaves
-    /// memory with the allocator, which the merge would not get.
+    /// Allocates room for a run and for the group that ends the run, all at once. A buffer that grows step
+    /// by step leaves freed memory with the allocator, which the merge would not get.
     fn for_run(run_bytes: usize) -> Self {
         Self {
             bytes: Vec::with_capacity(2 * run_bytes),
@@ -240,8 +241,8 @@ pub(crate) struct Sorted {
 }
 
 impl Drop for Sorted {
-    /// Beside a node that serves, frees the file in steps. On a file system that discards, freeing
-    /// gigabytes at once blocks the disk for most of a second.
+    /// If the thread is throttled because a node is serving, frees the file one run at a time. On a file
+    /// system that discards freed blocks, freeing gigabytes at once blocks the disk for most of a second.
     fn drop(&mut self) {
         if Throttle::current().is_some() {
             for (start, _) in self.runs.iter().rev() {

@@ -22,14 +22,15 @@ pub struct Metadata {
     pub last_applied: Option<LogId>,
     /// The last membership, where one is recorded.
     pub membership: Option<StoredMembership>,
-    /// The cluster's id, where one is recorded.
+    /// The cluster's ID, where one is recorded.
     pub cluster: Option<String>,
     /// The cluster's feature level; 0 where none is recorded.
     pub feature_level: u32,
     /// The summary that was saved in a backup; `None` if there is none, or it cannot be decoded. It
     /// is not in `records`, so that a copy does not inherit it.
     pub backup: Option<Contents>,
-    /// The keys with a ttl, which every copy needs. [`new`](Self::new) leaves it empty.
+    /// The keys that have a TTL, which every copy must carry over. They are not among the `records`, so
+    /// [`new`](Self::new) leaves this field empty.
     pub(crate) expiries: Expiries,
 }
 
@@ -63,8 +64,8 @@ impl Metadata {
         })
     }
 
-    /// The summary that a backup made now would store: the given digests, and that of the metadata.
-    /// The cluster id is left empty.
+    /// The summary to store in a backup that is made at this moment: the given digests, and the digest of
+    /// the metadata and the TTLs. The cluster ID is left empty.
     #[must_use]
     pub fn contents(&self, pairs: RowsDigest, idempotency: RowsDigest) -> Contents {
         let mut records = Digester::default();
@@ -84,7 +85,7 @@ impl Metadata {
         }
     }
 
-    /// Gives members other ids. `new_ids` has them by their present ones.
+    /// Changes the IDs of members in the stored membership. `new_ids` maps each current ID to its new ID.
     pub(crate) fn rename_members(
         &mut self,
         new_ids: &BTreeMap<u64, u64>,
@@ -116,7 +117,8 @@ impl Metadata {
         RowChecksum::of(record, self.last_applied)
     }
 
-    /// The sum of a whole state machine, from the sum of its pairs and idempotent writes.
+    /// The row sum of the whole state machine: `rows`, which is the row sum of the pairs and the idempotent
+    /// writes, plus the metadata records and the TTLs.
     pub(crate) fn sum_with(&self, rows: RowSum) -> RowSum {
         let records = self
             .records
@@ -129,18 +131,19 @@ impl Metadata {
         records.chain(ttls).fold(rows, |sum, row| sum + row)
     }
 
-    /// The checksum record for a copy with these `rows`.
+    /// The encoded row checksum of a copy whose pairs and idempotent writes have the row sum `rows`.
     pub(crate) fn checksum_for(&self, rows: RowSum) -> Vec<u8> {
         RowChecksum::whole(self.last_applied, self.sum_with(rows)).encode()
     }
 
-    /// Fails if the file at `path` has a checksum, and its `rows` do not match it.
+    /// Fails if the file at `path` has a row checksum that does not match its content. `rows` is the row
+    /// sum of the file's pairs and idempotent writes.
     pub(crate) fn require_checksum(&self, path: &Path, rows: RowSum) -> Result<(), SourceError> {
         let defect = self.checksum().mismatch(self.sum_with(rows));
         defect.map_or(Ok(()), |it| Err(SourceError::wrong_rows(path, it)))
     }
 
-    /// The id of the data's cluster: the state machine's own, else the one in a backup's summary.
+    /// The ID of the data's cluster: the ID in the state machine, or else the ID in a backup's summary.
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         let recorded = self.backup.as_ref();
@@ -148,8 +151,8 @@ impl Metadata {
         self.cluster.as_deref().or(recorded)
     }
 
-    /// Fails if the source is a backup and `found` differs from the summary that was saved in it.
-    /// The time and the cluster id are not compared.
+    /// Fails if the source is a backup and `found` differs from the summary that was saved in it. The time
+    /// and the cluster ID are not compared.
     ///
     /// # Errors
     /// [`SourceError::CorruptRows`].

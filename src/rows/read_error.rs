@@ -17,7 +17,7 @@ pub enum SourceError {
     /// The source does not exist.
     #[error("Source database does not exist: {}; check the path (ls -l)", .0.display())]
     Missing(PathBuf),
-    /// It exists, but it or one of its companions cannot be opened or read.
+    /// The source exists, but it or one of its companion files cannot be opened or read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The source.
@@ -25,7 +25,7 @@ pub enum SourceError {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// Another process holds a lock on it.
+    /// Another process holds a lock on the source.
     #[error("{} is in use by another process; stop the node that has it open, then try again", .0.display())]
     InUse(PathBuf),
     /// Another process wrote to it while it was being read.
@@ -47,7 +47,7 @@ pub enum SourceError {
         /// Its rollback journal.
         journal: PathBuf,
     },
-    /// It is of no kind that Aspen knows.
+    /// The source is neither a redb nor a SQLite database.
     #[error("{} is neither a redb nor a SQLite database ({found})", path.display())]
     NotADatabase {
         /// The source.
@@ -95,7 +95,8 @@ pub enum SourceError {
         /// The commit that would be lost.
         transaction: u64,
     },
-    /// Sorting its rows failed or gave a wrong result, so its backend has to read them in key order.
+    /// Sorting the source's rows failed or gave a wrong result, so its backend has to read them in key
+    /// order.
     #[error("cannot sort the rows of {}", path.display())]
     Unsortable {
         /// The source.
@@ -103,12 +104,13 @@ pub enum SourceError {
         /// What is wrong.
         source: Unsortable,
     },
-    /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
+    /// A SQLite source fails its integrity check, the rows do not match the row checksum, or a backup
+    /// differs from the summary saved in it.
     #[error("{} is corrupt: {defect}", path.display())]
     CorruptRows {
         /// The source.
         path: PathBuf,
-        /// The first complaint.
+        /// The first defect that was found.
         defect: String,
     },
     /// It is a database, but does not have the backend or the tables that Aspen expects.
@@ -148,7 +150,8 @@ pub enum SourceError {
     /// A stop was requested.
     #[error("stopped")]
     Stopped,
-    /// It is to be used without its Raft log, although a live migration is unfinished.
+    /// The source is to be used without its Raft log, but a live migration is unfinished, so only the Raft
+    /// log has the latest writes.
     #[error(
         "{} lacks the writes since its live migration began: only the Raft log has them. Start the \
          node on both files, and let the migration finish (aspenctl wait-migration). Only to give \
@@ -159,13 +162,13 @@ pub enum SourceError {
     BehindItsLog {
         /// The source.
         path: PathBuf,
-        /// The file that says so.
+        /// The marker file that shows that the live migration is unfinished.
         marker: PathBuf,
     },
 }
 
-/// The longest redb leaf or SQLite row that can be sorted. The limit bounds memory, because the sort
-/// keeps several copies of it.
+/// The longest redb leaf or SQLite row that can be sorted. The limit bounds memory, because the sort keeps
+/// several copies of a leaf or row.
 pub(crate) const LONGEST_LEAF_BYTES: u64 = 16 << 20;
 
 /// Why the rows of a source that is larger than memory cannot be sorted. Its backend then reads them
@@ -207,7 +210,8 @@ impl SourceError {
         }
     }
 
-    /// The error of an engine's module that this error wraps, if it has the type `E`.
+    /// The error of the module `sqlite` or `redb` that this error wraps, if the wrapped error has the type
+    /// `E`.
     pub(crate) fn engine<E: std::error::Error + 'static>(&self) -> Option<&E> {
         match self {
             Self::Engine(error) => error.cause.downcast_ref(),

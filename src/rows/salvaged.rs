@@ -1,4 +1,4 @@
-//! What the salvage of a corrupt state machine has saved and lost, for either engine.
+//! What the salvage of a corrupt state machine has saved and lost, for either backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,28 +8,34 @@ use super::sink::StopScan;
 use crate::model::checksum::{Coverage, RowSum};
 use crate::model::expiry::Expiries;
 
-/// Receives a key, its value and its ttl; an error ends the salvage.
+/// Receives a key, its value and its TTL; an error ends the salvage.
 pub(crate) type SalvagedSink<'a> =
     &'a mut dyn FnMut(&str, &str, Option<u32>) -> Result<(), StopScan>;
 
-/// What a salvage could not save, or vouch for.
+/// The result of a salvage apart from the saved pairs: what was lost, and how far the saved pairs can be
+/// trusted.
 #[derive(Debug, Default)]
 pub(crate) struct Salvaged {
+    /// The keys that could not be saved, as ranges.
     pub(crate) lost: Vec<LostKeys>,
-    /// The same, with a range only where the file no longer names the keys.
+    /// The same keys as in `lost`, but listed singly. A range remains only where the file has lost the
+    /// keys' names, too.
     pub(crate) lost_one_by_one: Vec<LostKeys>,
-    /// The saved keys whose value or TTL is on a page that fails its checksum, or may be outdated.
+    /// The saved keys whose value or TTL is on a page that fails its page checksum, or that may be
+    /// outdated.
     pub(crate) suspect: BTreeSet<String>,
-    /// Those of them on a page that is known to have wrong data: the rows do not match their checksum, and
-    /// no other page fails.
+    /// The suspect keys whose page is known to have wrong data: the rows do not match the row checksum, and
+    /// no other page fails its page checksum.
     pub(crate) corrupt: BTreeSet<String>,
-    /// Whether the checksums of the pages vouch for all saved keys that are not suspect.
+    /// Whether the page checksums confirm all saved keys that are not suspect.
     pub(crate) pages_confirm_rest: bool,
     pub(crate) other: OtherTables,
     /// Whether keys were saved from leaves that have lost their parent, and may be outdated.
     pub(crate) has_orphans: bool,
+    /// Whether all TTLs could be read. If not, a key may be saved without its TTL.
     pub(crate) has_all_ttls: bool,
-    /// Whether the saved rows match the file's running checksum; `None` if it has none that can be read.
+    /// Whether the saved rows match the file's row checksum; `None` if the file has no row checksum that
+    /// can be read and covers all rows.
     pub(crate) matches_checksum: Option<bool>,
     /// Whether there may be later writes than those that were read, so that any row may be outdated.
     pub(crate) lacks_writes: bool,
@@ -46,13 +52,13 @@ impl Salvaged {
     }
 }
 
-/// What is left of the tables beside the pairs.
+/// What could be saved of the tables other than the table of pairs.
 #[derive(Debug, Default)]
 pub(crate) struct OtherTables {
     /// The metadata. Any byte of it may be wrong.
     pub(crate) records: BTreeMap<String, Vec<u8>>,
     pub(crate) expiries: Expiries,
-    /// Key and record by log index, as far as checksums vouch for them.
+    /// The idempotent writes that checksums confirm: the client's key and the record, by log index.
     pub(crate) idempotent_writes: BTreeMap<u64, (String, Vec<u8>)>,
 }
 
@@ -88,7 +94,8 @@ impl fmt::Display for LostKeys {
     }
 }
 
-/// `rows` is the sum of the pairs and of the idempotent writes.
+/// Whether the saved rows match the row checksum in `metadata`; `None` if that checksum covers only recent
+/// changes. `rows` is the row sum of the pairs and the idempotent writes.
 pub(crate) fn compare_with_checksum(metadata: &Metadata, rows: RowSum) -> Option<bool> {
     let checksum = metadata.checksum();
     let is_right = checksum.mismatch(metadata.sum_with(rows)).is_none();

@@ -21,7 +21,7 @@ use crate::rows::sink::StopScan;
 const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of full batches that wait for the writer.
 const MAX_WAITING_BATCHES: usize = 4;
-/// Maximum number of rows in the sample (the guide's number).
+/// Maximum number of rows in the sample. The migration guide states this number.
 pub(crate) const SAMPLE_KEYS: u64 = 100;
 
 /// What a batch holds.
@@ -42,17 +42,18 @@ const INDEX_BYTES: usize = size_of::<u64>();
 pub(crate) struct Feed {
     full: Receiver<(BatchContents, RowBatch)>,
     empty: Sender<RowBatch>,
+    /// The kind of rows that [`advance`](Self::advance) returns at present.
     table: BatchContents,
     /// The first batch of idempotent writes, if it was received while the pairs were being read.
     peeked: Option<(BatchContents, RowBatch)>,
     batch: RowBatch,
     row: usize,
     pairs_only: bool,
-    /// Set before the last batch's channel closes.
+    /// The reading thread sets the sums before it closes the channel of full batches.
     sums: Arc<OnceLock<Sums>>,
 }
 
-/// The sums of what a source has sent.
+/// The row sums of what a source has sent.
 #[derive(Clone, Copy, Default)]
 struct Sums {
     pairs: RowSum,
@@ -66,14 +67,14 @@ impl Feed {
         self
     }
 
-    /// The sum of all pairs and idempotent writes, once all were taken. `None` if the source has
+    /// The row sum of all pairs and idempotent writes, once all were taken. `None` if the source has
     /// failed, and for [`pairs_only`](Self::pairs_only).
     pub(crate) fn sum(&self) -> Option<RowSum> {
         let sums = self.sums.get().filter(|_| !self.pairs_only)?;
         Some(sums.pairs + sums.idempotency)
     }
 
-    /// The sum of all pairs, once all rows were taken. `None` if the source has failed.
+    /// The row sum of all pairs, once all rows were taken. `None` if the source has failed.
     pub(crate) fn pair_sum(&self) -> Option<RowSum> {
         Some(self.sums.get()?.pairs)
     }
@@ -129,14 +130,14 @@ pub(crate) struct ReadSummary {
     pub(crate) keys_digest: RowsDigest,
     /// The digest of all idempotent writes.
     pub(crate) idempotency_digest: RowsDigest,
-    /// At most [`SAMPLE_KEYS`] rows, spread evenly over the key range.
+    /// At most `SAMPLE_KEYS` rows, spread evenly over the key range.
     pub sample: Vec<SampledRow>,
 }
 
 /// A row that the verification looks up by its key, as a node would, besides comparing all rows in a scan.
 #[derive(Debug)]
 pub(crate) struct SampledRow {
-    /// Its number in key order, from 1.
+    /// The row's position in key order, from 1.
     pub number: u64,
     /// Its key.
     pub key: String,
@@ -199,7 +200,7 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
     })
 }
 
-/// The sending end.
+/// The sending end: collects the rows of a scan into batches, and computes their digests and row sums.
 pub(crate) struct RowSender<'a> {
     rows: u64,
     control: &'a CopyControl<'a>,
@@ -214,12 +215,13 @@ pub(crate) struct RowSender<'a> {
     idempotency: Digester,
     sample: Vec<SampledRow>,
     sums: Sums,
-    /// Whether the scan was told to end.
+    /// Whether the scan was told to end, because the writer has ended or a stop was requested.
     has_ended: bool,
 }
 
 impl RowSender<'_> {
-    /// The sum of the rows so far; `None` if the scan was told to end, and so may lack some.
+    /// The row sum of the rows so far; `None` if the scan was told to end, because rows may then be
+    /// missing.
     pub(crate) fn sum(&self) -> Option<RowSum> {
         (!self.has_ended).then_some(self.sums.pairs + self.sums.idempotency)
     }

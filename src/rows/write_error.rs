@@ -23,7 +23,7 @@ pub enum TargetError {
         operation: &'static str,
         /// The temporary file.
         path: PathBuf,
-        /// The engine's reason.
+        /// The backend's reason.
         source: Cause,
     },
     /// The copy cannot be opened the way a node opens it.
@@ -38,7 +38,7 @@ pub enum TargetError {
     Corrupt {
         /// The temporary file.
         path: PathBuf,
-        /// The first complaint.
+        /// The first defect that was found.
         defect: String,
     },
     /// The copy has more or fewer rows than the source.

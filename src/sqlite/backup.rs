@@ -2,12 +2,12 @@
 //!
 //! A backup is a complete state machine. If an operator puts it in place of `state-machine.db`, a
 //! node must not use it: the Raft log beside it does not continue from that state, and SQLite would
-//! replay an old write-ahead log into it. So a backup has a mark in the header's application id
+//! replay an old write-ahead log into it. So a backup has a mark in the header's application ID
 //! (<https://sqlite.org/fileformat2.html#application_id>), which nothing else uses. A starting node
 //! refuses a marked file, and a restore makes a file without the mark.
 //!
-//! The program that saves a backup also writes [a summary of the contents](Contents) into it, which
-//! covers the metadata too, and the backups of nodes that keep no checksums.
+//! The program that saves a backup also writes [a summary of the contents](Contents) into the backup. The
+//! summary covers the metadata too, and it protects the backups of nodes that keep no checksums.
 
 use std::fs::File;
 use std::io;
@@ -20,15 +20,12 @@ use super::OpenError;
 use super::vfs::{checked_pages, page_checksum};
 use crate::rows::backup_contents::{CONTENTS_KEY, Contents};
 
-/// The application id of a backup.
+/// The application ID of a backup.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
-/// The offset of the application id in a database file.
+/// The offset of the application ID in a database file.
 const APPLICATION_ID_OFFSET: u64 = 68;
 
 /// Marks the database in `file` as a backup. No connection may have it open.
-///
-/// # Errors
-/// When it cannot be written.
 pub(crate) fn mark(file: &File) -> io::Result<()> {
     file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)?;
     let mut page = [0; page_checksum::PAGE_BYTES];
@@ -53,9 +50,6 @@ pub(crate) fn is_marked(file: &File) -> io::Result<bool> {
 }
 
 /// Writes `contents` into the backup at `path`. No connection may have the backup open.
-///
-/// # Errors
-/// When it cannot be written.
 pub(crate) fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
     let written = (|| {
         let connection = super::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;

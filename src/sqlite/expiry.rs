@@ -1,5 +1,5 @@
-//! The table of the keys with a ttl. It is made with the first such key, because a release without
-//! expiry refuses a file that has it.
+//! The table of the keys that have a TTL. The table is created only with the first such key, because a
+//! release without expiry refuses a file that has the table.
 
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
@@ -14,7 +14,8 @@ CREATE TABLE IF NOT EXISTS aspen_expiry(
   ttl INTEGER NOT NULL
 ) WITHOUT ROWID;";
 
-/// The table within one transaction, whether it exists or not.
+/// Access to the table within one transaction. A table that does not exist reads as empty, and is created
+/// when the first TTL is set.
 pub(crate) struct ExpiryTable<'a> {
     connection: &'a Connection,
     exists: bool,

@@ -1,13 +1,33 @@
-//! The SQLite state machine: its schema and how it is opened.
+//! Everything that knows SQLite's file: the schema, and how a state machine is opened, read, built and
+//! salvaged.
 //!
-//! The three tables of [`SCHEMA`] are the same as in legacy nodes, so that old files and existing
-//! queries in the `sqlite3` shell keep working. `aspen_migrations` and `aspen_idempotency` are new:
-//! a file that a legacy node made lacks them.
+//! This file defines the tables and opens connections. Aspen's connections to a state machine go through
+//! its own VFS, which maintains the checksum of each page in a file that has page checksums. Most work is
+//! done in SQL, but two tasks use the file format directly: `build` writes b-tree pages itself, for speed,
+//! and `salvage` reads pages itself, because SQLite gives up at the first corruption. The backend that
+//! serves requests is in `store::sqlite`.
+//!
+//! - `schema`: refuses a file that has objects which no release has made.
+//! - `expiry`, `migration_record`: the table of TTLs, and the table of migration records.
+//! - `backup`: marks a file as a backup, and stores the summary of its contents.
+//! - `read`: reads and checks a source without changing any of its files.
+//! - `build`: makes a new file from a stream of rows, and verifies the file.
+//! - `tree_check`: runs SQLite's check of the b-trees in one pass over the file.
+//! - `wal_matches_database`: detects a write-ahead log that belongs to another state of the database.
+//! - `pages`, `trees`: read the pages and the b-trees of a corrupt file without SQLite.
+//! - `salvage`: saves the rows of a corrupt file, and decides which of them are verified.
+//! - `vfs`: file access below SQLite: page checksums, large reads and writes, and no symbolic links.
+//! - `pair_spool`: a temporary sorted map of pairs that may be larger than memory.
+//! - `row_errors`: converts SQLite's errors to the error types of `rows`.
+//!
+//! The three tables of [`SCHEMA`] are the same as in legacy nodes, so that old files and existing queries
+//! in the `sqlite3` shell keep working. A file that a legacy node made lacks `aspen_migrations`,
+//! `aspen_idempotency` and `aspen_expiry`.
 //!
 //! Table kind and page size were chosen by measuring bulk load and random single-row writes
-//! (`benches/layout.rs`; reasons in `docs/internals/storage.md`): ordinary rowid tables, 4 KiB pages.
-//! A write copies each page that it changes in full, first to the write-ahead log and later to the
-//! database. So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
+//! (`benches/layout.rs`; reasons in `docs/internals/storage.md`): ordinary rowid tables, 4 KiB pages. A
+//! write copies each page that it changes in full, first to the write-ahead log and later to the database.
+//! So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 
 pub(crate) mod backup;
 pub(crate) mod build;
@@ -45,14 +65,14 @@ use crate::os::system_resources::{Exhausted, remedy};
 pub(crate) const KV: &str = "state_machine_kv";
 /// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it.
 pub(crate) const META: &str = "state_machine_meta";
-/// Snapshots that a legacy node took; nothing reads them any more.
+/// Snapshots that a legacy node took. Aspen does not use them.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// One row for each migration that made this file.
 pub(crate) const MIGRATIONS: &str = "aspen_migrations";
 /// One row for each idempotent write that is remembered, by the index of its entry.
 pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
 
-/// Bytes of a page in the files that we make, as in legacy ones.
+/// Bytes of a page in the files that Aspen makes, as in the files of legacy nodes.
 pub(crate) const PAGE_BYTES: u32 = 4096;
 /// Maximum bytes of a row (`SQLITE_MAX_LENGTH` as SQLite ships).
 pub(crate) const MAX_ROW_BYTES: u64 = 1_000_000_000;
@@ -85,7 +105,8 @@ CREATE TABLE IF NOT EXISTS aspen_migrations(
   record TEXT NOT NULL
 );";
 
-/// The statement that makes the table of idempotent writes. It runs at the first such write.
+/// The statement that makes the table of idempotent writes. A new file gets the table at once; a file that
+/// lacks the table gets it at the first idempotent write.
 pub const IDEMPOTENCY_SCHEMA: &str = "\
 CREATE TABLE IF NOT EXISTS aspen_idempotency(
   log_index INTEGER PRIMARY KEY,
@@ -206,7 +227,8 @@ pub(crate) fn is_full(error: &rusqlite::Error) -> bool {
     })
 }
 
-/// The node's statements never change, so with one of these errors the file's schema has.
+/// Parts of SQLite's error messages that show a corrupt schema. The node's statements never change, so if a
+/// statement fails with one of these messages, the file's schema must have changed.
 const SCHEMA_ERRORS: [&str; 6] = [
     "no such table",
     "no such column",
@@ -239,8 +261,8 @@ pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
     has_wrong_value || has_wrong_page || has_wrong_checksum || has_wrong_schema
 }
 
-/// SQLite reports a read that the disk has failed as a corrupt file. Call this on the thread that got
-/// the `error`.
+/// Turns a corruption error into an I/O error if the disk has failed a read: SQLite reports such a failure
+/// as a corrupt file. Call this on the thread that got the `error`.
 pub(crate) fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
     let has_failed_read = vfs::take_failed_read();
     if has_failed_read && error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) {
@@ -340,11 +362,9 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     Ok(connection)
 }
 
-/// Opens a database. All connections are opened here, except those that need their own VFS or a
-/// URI with parameters.
-///
-/// # Errors
-/// When SQLite cannot open it.
+/// Opens a database through Aspen's VFS, and [hardens](harden) the connection. All connections are opened
+/// here, except those of `read`, which need a VFS without locks or a URI with parameters, and that of
+/// `pair_spool`.
 pub(crate) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(file_name(path), flags, vfs::vfs())?;
@@ -361,9 +381,6 @@ pub(crate) fn file_name(path: &Path) -> PathBuf {
 
 /// Keeps SQLite from running triggers, views and other code in an untrusted file
 /// (<https://sqlite.org/security.html>).
-///
-/// # Errors
-/// When SQLite refuses a setting.
 pub(crate) fn harden(connection: &Connection) -> rusqlite::Result<()> {
     for (setting, on) in [
         (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
@@ -378,9 +395,6 @@ pub(crate) fn harden(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Turns off the rollback journal of a file that is still being built. Defensive mode forbids this
 /// change, so it is suspended for the one statement.
-///
-/// # Errors
-/// When SQLite refuses.
 pub(crate) fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     connection.pragma_update(None, "journal_mode", "OFF")?;
@@ -390,9 +404,6 @@ pub(crate) fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Lets SQLite roll back the transaction that a killed program left open in `path`. Any program
 /// that opens the database for writing does the same.
-///
-/// # Errors
-/// When SQLite cannot open or read it.
 pub(crate) fn recover(path: &Path) -> Result<(), OpenError> {
     let recovered = (|| {
         let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
@@ -417,9 +428,6 @@ fn configure(connection: &Connection, access: Access) -> rusqlite::Result<()> {
 }
 
 /// Fails unless the tables of a state machine are there.
-///
-/// # Errors
-/// When one is missing or the schema cannot be read.
 pub(crate) fn require_tables(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     for table in [KV, META] {
         let found = has_table(connection, table).map_err(OpenError::sqlite(path))?;
@@ -434,9 +442,6 @@ pub(crate) fn require_tables(connection: &Connection, path: &Path) -> Result<(),
 }
 
 /// Whether a table exists.
-///
-/// # Errors
-/// When the schema cannot be read.
 pub(crate) fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     connection
         .prepare_cached("SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = ?1")?
@@ -504,9 +509,9 @@ pub(crate) fn scan_idempotency<E>(
     Ok(())
 }
 
-/// Converts a log index to SQLite's signed integer, bit for bit. A legacy node multiplies its index
-/// by 256 each time that it returns to its snapshot, so an index may exceed `i64::MAX`. The order
-/// stays, unless the rows of one table lie on both sides of that number.
+/// Converts a log index to SQLite's signed integer, bit for bit. A legacy node multiplies its index by 256
+/// each time that it returns to its snapshot, so an index may exceed `i64::MAX`. The conversion keeps the
+/// order of a table's rows, unless the table has indexes both below and above `i64::MAX`.
 #[must_use]
 pub(crate) fn log_index(index: u64) -> i64 {
     index.cast_signed()

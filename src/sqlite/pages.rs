@@ -21,16 +21,17 @@ pub(crate) const INDEX_LEAF: u8 = 0x0a;
 
 /// Where the header says how many bytes at the end of each page SQLite leaves alone.
 const RESERVED_BYTES_AT: usize = 20;
-/// Where it has the number of pages, the first trunk page of the free list, and the number of free pages.
+/// The header's offsets of the page count, the first trunk page of the free list, and the free page count.
 pub(crate) const PAGE_COUNT_AT: usize = 28;
 const FIRST_TRUNK_AT: usize = 32;
 const FREE_COUNT_AT: usize = 36;
-/// So many pages with rows show the layout of a file.
+/// The number of pages with rows that are sampled to find a file's page size and its reserved bytes.
 const SAMPLE_PAGES: usize = 64;
 
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
-/// Its lowest bit is set if the checksums are made of big-endian words.
+/// The magic number of a write-ahead log. In a log whose frame checksums are computed from big-endian
+/// words, the lowest bit is set.
 const WAL_MAGIC: u32 = 0x377f_0682;
 
 /// A database, with the complete commits of its write-ahead log.
@@ -43,21 +44,22 @@ pub(crate) struct PageFile<'a> {
     /// The bytes of a page before its reserved ones.
     pub(super) usable_bytes: usize,
     pub(crate) last_page: PageNumber,
-    /// Whether any page has a right checksum. Other programs reserve bytes too.
+    /// Whether any page has a valid page checksum. Reserved bytes alone do not show that the file has page
+    /// checksums, because other programs reserve bytes too.
     pub(crate) has_checksums: bool,
     /// Whether the write-ahead log goes on after its last complete commit, so that any page may be outdated.
     pub(crate) has_unread_frames: bool,
 }
 
-/// The pages that hold nothing. They keep their former content.
+/// The pages on the free list. A free page keeps its former content, so it can look like a page in use.
 pub(crate) struct FreePages {
     pub(crate) pages: BTreeSet<PageNumber>,
-    /// Whether the list is intact. Otherwise other pages may be free, too.
+    /// Whether the free list is intact. Otherwise other pages may be free, too.
     pub(crate) is_intact: bool,
 }
 
-/// How much of a record of this `length` is in its cell, on a page of this `kind` with `usable_bytes`. The
-/// rest is in overflow pages.
+/// How many bytes of a record of this `length` are in its cell, on a page of this `kind` with
+/// `usable_bytes`. The rest is in overflow pages.
 pub(crate) fn local_bytes(kind: u8, length: usize, usable_bytes: usize) -> usize {
     let least = (usable_bytes - 12) * 32 / 255 - 23;
     let most = if kind == TABLE_LEAF {
@@ -77,7 +79,8 @@ pub(super) fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 impl<'a> PageFile<'a> {
-    /// `None` if `database` does not look like a state machine in SQLite, even apart from its header.
+    /// Finds the page size, and reads the write-ahead log. `None` if `database` does not look like a SQLite
+    /// state machine; a corrupt header alone is no reason for that.
     pub(crate) fn new(database: &'a File, wal: Option<&'a File>) -> Option<Self> {
         let mut header = [0; HEADER_BYTES];
         let _ = database.read_at(&mut header, 0);
@@ -125,7 +128,8 @@ impl<'a> PageFile<'a> {
         Some(file)
     }
 
-    /// With too small a size, cells lie outside their page. With too large a size, none is in its second half.
+    /// Whether the assumed page size fits the file. With too small a size, cells lie outside their page.
+    /// With too large a size, no cell is in the second half of its page.
     fn has_right_page_size(&self) -> bool {
         self.has_checksums
             || self
@@ -143,8 +147,8 @@ impl<'a> PageFile<'a> {
             .is_some_and(|page| page_checksum::is_intact(number, &page))
     }
 
-    /// Whether `page` fails its checksum. That of a frame in the write-ahead log is not enough, because
-    /// another program may have copied a corrupt value there.
+    /// Whether `page` fails its page checksum. A valid frame checksum in the write-ahead log is not enough,
+    /// because another program may have copied a corrupt value into the log.
     pub(super) fn is_suspect(&self, number: PageNumber, page: &[u8]) -> bool {
         self.has_checksums && !page_checksum::is_intact(number, page)
     }
@@ -165,7 +169,8 @@ impl<'a> PageFile<'a> {
             && self.is_intact(self.last_page)
     }
 
-    /// The pages in use that lack a right checksum. A lost end of the file counts as one.
+    /// Counts the pages in use that fail their page checksum. If the end of the file is cut off, that
+    /// counts as one more page.
     pub(crate) fn count_failed_pages(&self, free: &FreePages) -> usize {
         let is_in_use = |page| page != page_checksum::LOCK_PAGE && !free.pages.contains(&page);
         let has_failed = |page: &PageNumber| is_in_use(*page) && !self.is_intact(*page);
@@ -173,7 +178,8 @@ impl<'a> PageFile<'a> {
         (1..=self.last_page).filter(has_failed).count() + usize::from(is_cut)
     }
 
-    /// The header may be corrupt, so bytes that a row takes do not count as reserved.
+    /// The number of reserved bytes at the end of each page. The header may be corrupt, so bytes that a
+    /// sampled row occupies never count as reserved.
     fn reserved_bytes(&self) -> usize {
         if self.has_checksums {
             return page_checksum::RESERVED_BYTES;
@@ -209,7 +215,7 @@ impl<'a> PageFile<'a> {
         }
     }
 
-    /// `None` if it is corrupt.
+    /// The pages of the free list, read from the header on; `None` if the list is corrupt.
     fn read_free_list(&self) -> Option<BTreeSet<PageNumber>> {
         let header = self.intact_header()?;
         let mut free = BTreeSet::new();
@@ -224,7 +230,8 @@ impl<'a> PageFile<'a> {
         (number_at(&header, FREE_COUNT_AT)? == u32::try_from(free.len()).ok()?).then_some(free)
     }
 
-    /// What the intact pages that look like trunks of the free list have.
+    /// For a corrupt free list: the free pages that are listed in the intact pages that look like its
+    /// trunks.
     fn search_free_list(&self) -> BTreeSet<PageNumber> {
         let last = self.stated_page_count().unwrap_or(0).max(self.last_page);
         let trunk_at = |number| {
@@ -235,7 +242,7 @@ impl<'a> PageFile<'a> {
             (fits && !self.is_suspect(number, &page)).then_some((number, leaves))
         };
         let mut trunks = BTreeMap::from_iter((2..=self.last_page).filter_map(trunk_at));
-        // A trunk that is itself listed is a former one, whose pages may be in use again.
+        // A trunk that is itself listed as free is a former trunk, whose pages may be in use again.
         let listed = BTreeSet::from_iter(trunks.values().flatten().copied());
         trunks.retain(|number, _| !listed.contains(number));
         trunks.into_values().flatten().collect()
@@ -255,7 +262,7 @@ struct WalFrames {
     committed: HashMap<PageNumber, u64>,
     /// The size of the database after the last commit.
     page_count: Option<PageNumber>,
-    /// Whether frames follow that commit which are not left over from an earlier log.
+    /// Whether the last complete commit is followed by frames that are not left over from an earlier log.
     has_unread: bool,
 }
 
@@ -286,7 +293,7 @@ impl WalFrames {
             is_unbroken &=
                 has_same_salts && sum.sums == [number_at(&frame, 16)?, number_at(&frame, 20)?];
             pending.push((number, at + FRAME_HEADER_BYTES as u64));
-            // Only the last frame of a commit has the size.
+            // Only the last frame of a commit has the size of the database.
             if is_unbroken && page_count != 0 {
                 frames.committed.extend(pending.drain(..));
                 frames.page_count = Some(page_count);
@@ -298,7 +305,7 @@ impl WalFrames {
     }
 }
 
-/// It runs through the whole write-ahead log.
+/// SQLite's cumulative checksum of a write-ahead log: each frame continues the sums of the frame before.
 struct WalChecksum {
     is_big_endian: bool,
     sums: [u32; 2],

@@ -1,7 +1,7 @@
 //! A sorted map of pairs that may be larger than memory.
 //!
-//! It is a temporary database of SQLite, which makes a file only once its cache of 2 MB is full. That
-//! file is private and has no name, so it is gone however the process ends.
+//! The map is a temporary SQLite database. SQLite creates a file for it only once its cache of 2 MB is
+//! full. That file is private and has no name, so it is gone however the process ends.
 
 use std::io;
 use std::path::Path;
@@ -13,7 +13,8 @@ use crate::protocol::api::responses::KeyValue;
 pub(crate) struct PairSpool(Connection);
 
 impl PairSpool {
-    /// The file will be in `dir`, if that is writable. SQLite has one such setting for the process.
+    /// Makes an empty spool whose file will be in `dir`, if `dir` is writable. The directory for temporary
+    /// files is a setting of SQLite that applies to the whole process.
     #[allow(clippy::disallowed_methods)] // the empty name is no path
     pub(crate) fn new(dir: &Path) -> io::Result<Self> {
         let database = Connection::open("").map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! Reports SQLite's errors as the errors of `rows`, which name no engine.
+//! Converts SQLite's errors to the error types of `rows`, which do not depend on a backend.
 
 use std::path::Path;
 
@@ -41,8 +41,8 @@ impl From<SqliteError> for SourceError {
 }
 
 impl TargetError {
-    /// Adds the operation and the file to a SQLite error. A copy that SQLite finds malformed is
-    /// [`Self::Corrupt`]. Call the result on the thread that got the error.
+    /// Returns a function that adds the operation and the file to a SQLite error. A copy that SQLite finds
+    /// malformed is [`Self::Corrupt`]. Call the function on the thread that got the error.
     pub(crate) fn sqlite(
         operation: &'static str,
         path: &Path,

@@ -71,13 +71,13 @@ impl SchemaObject {
         let is_ours = ASPEN_TABLES
             .iter()
             .any(|name| name.eq_ignore_ascii_case(&self.name));
-        // SQLite ignores case, and one flipped bit changes it.
+        // SQLite ignores the case of names, and one flipped bit changes the case of a letter.
         let is_our_table = is_ours && self.kind.eq_ignore_ascii_case("table");
         let is_kept = is_our_table || self.name.to_ascii_lowercase().starts_with("sqlite_");
         !is_kept && !self.name.contains(char::is_control)
     }
 
-    /// How a message names this object, which is not known.
+    /// How a message names this unknown object.
     fn description(&self) -> String {
         let named = format!("the {} {:?}", self.kind, self.name);
         if self.kind == "table" && ASPEN_TABLES.contains(&self.name.as_str()) {
@@ -176,7 +176,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     }
     let names: Vec<_> = unknown.iter().map(SchemaObject::description).collect();
     let found = names.join(", ");
-    // A later release may have made them, and still needs them.
+    // A later release may have made the unknown objects, and still needs them.
     if let Ok(records) = super::metadata(connection)
         && let Some(level) = records.get(raft_metadata::FEATURE_LEVEL)
         && let Err(later @ RecordError::LaterRelease { .. }) = raft_metadata::feature_level(level)
@@ -193,8 +193,8 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     foreign(found, Some(removal_advice(&unknown, path)))
 }
 
-/// The first of Aspen's own objects whose definition has changed. What an operator has added is no
-/// corruption.
+/// Describes the first unknown object that cannot simply be dropped, such as a table of Aspen whose
+/// definition has changed. An object that an operator has added does not count as corruption.
 pub(crate) fn corrupt_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let mut unknown = unknown_objects(connection)?.into_iter();
     let corrupt = unknown.find(|object| !object.is_removable());

@@ -5,11 +5,11 @@
 //! only to check the types of the columns. Every caller reads the pairs itself, and requires text. So the
 //! second part is cut short, which saves a pass over a file that is larger than memory.
 //!
-//! SQLite has no option for that, but a progress handler can count: the first part makes one step for
-//! each page that it visits, and it visits no page twice. It also makes a step for each defect. After
-//! the first defect it only finishes the present page, which lists at most one page in four bytes. Any
-//! further step is therefore in the second part.
-//! A test below fails if a new SQLite counts differently.
+//! SQLite has no option to skip the second part, but a progress handler can count steps. The first part
+//! makes one step for each page that it visits, and it visits no page twice. It also makes a step for each
+//! defect. After the first defect it only finishes the current page, which refers to at most one other page
+//! for every four bytes. Any further step is therefore in the second part. A test below fails if a new
+//! SQLite counts differently.
 
 use std::ffi::c_int;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use super::{IDEMPOTENCY, META, MIGRATIONS, SNAPSHOTS, expiry, has_table};
 /// SQLite instructions, or pages of its check, between two calls of the progress handler.
 pub(crate) const STEPS_PER_CALL: c_int = 1_000;
 
-/// The progress handler of a connection, with which its trees can be checked.
+/// Checks the b-trees of a connection. It owns the connection's progress handler, with which it ends
+/// SQLite's check after the first part.
 #[derive(Debug)]
 pub(crate) struct TreeCheck {
     /// The handler interrupts the statement when this reaches 0.
@@ -30,7 +31,8 @@ pub(crate) struct TreeCheck {
 }
 
 impl TreeCheck {
-    /// `should_stop` is asked during all statements of `connection`, and interrupts them.
+    /// Installs the progress handler. `should_stop` is called during all statements of `connection`, and
+    /// interrupts a statement by returning true.
     pub(crate) fn install(
         connection: &mut Connection,
         mut should_stop: impl FnMut() -> bool + Send + 'static,

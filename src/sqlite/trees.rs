@@ -1,5 +1,5 @@
-//! The trees of a SQLite file and their records. Any byte may be wrong: what does not fit is a gap, and
-//! the rest is still read.
+//! Reads the b-trees of a SQLite file and their records, without SQLite. Any byte may be wrong. A page or
+//! cell that cannot be decoded is a *gap*, and the rest of the tree is still read.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,9 +9,9 @@ use super::pages::{
     local_bytes, number_at,
 };
 
-/// SQLite's own limit.
+/// The maximum depth of a b-tree, which is SQLite's own limit.
 const MAX_DEPTH: usize = 20;
-/// The least that a disk loses.
+/// The size of a disk sector: the smallest unit that a disk loses.
 const SECTOR_BYTES: usize = 512;
 
 /// A column of a record.
@@ -26,10 +26,10 @@ pub(crate) enum Column {
 /// A row of a table, or an entry of an index.
 #[derive(Debug)]
 pub(crate) struct TreeRow {
-    /// 0 in an index, whose last column is the row id.
+    /// The row ID. It is 0 for an entry of an index, which has the row ID in its last column.
     pub(crate) id: i64,
     pub(crate) columns: Vec<Column>,
-    /// Whether a page that holds a part of it fails its checksum.
+    /// Whether a page that holds a part of the row fails its page checksum.
     pub(crate) is_suspect: bool,
 }
 
@@ -38,8 +38,9 @@ pub(crate) struct TreeRow {
 pub(crate) struct TreePages {
     pub(crate) root: PageNumber,
     pub(crate) pages: BTreeSet<PageNumber>,
-    /// Those that fail their checksum, or lie below a branch that does.
+    /// The pages that fail their page checksum, or lie below a branch that does.
     pub(crate) suspect: BTreeSet<PageNumber>,
+    /// Whether a page of the tree is unreadable or malformed, or was reached twice.
     pub(crate) has_gap: bool,
     /// Whether a corrupt page may have had children.
     pub(crate) has_lost_branch: bool,
@@ -84,12 +85,13 @@ impl TreePage {
         })
     }
 
-    /// Garbage may begin like a page, but its cells lie anywhere.
+    /// Whether a cell's offset lies outside the page. Garbage may begin like a page header, but its offsets
+    /// are arbitrary.
     fn is_malformed(&self) -> bool {
         self.cells.iter().any(|at| *at >= self.bytes.len())
     }
 
-    /// 0 stands for a child whose number cannot be read.
+    /// The page numbers of a branch's children; none for a leaf. 0 stands for a number that cannot be read.
     fn children(&self) -> Vec<PageNumber> {
         if [TABLE_LEAF, INDEX_LEAF].contains(&self.kind) {
             return Vec::new();
@@ -106,7 +108,8 @@ impl TreePage {
     fn rows(&self, file: &PageFile<'_>) -> Vec<Option<TreeRow>> {
         let cells: Vec<_> = self.cells.iter().map(|at| self.cell(file, *at)).collect();
         let is_corrupt = cells.iter().any(Option::is_none);
-        // A value may hold zeros, so these count against it only beside other corruption.
+        // A value may hold zeros. So a zeroed sector makes a row count as corrupt only if another cell of
+        // the page is corrupt.
         let has_zeroed_sector = |place: &Range<usize>| {
             let sectors = self.bytes.chunks(SECTOR_BYTES);
             let sectors = sectors.take(place.end.div_ceil(SECTOR_BYTES));
@@ -154,7 +157,8 @@ fn is_zeroed(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Extends `record` to `length` bytes from a chain of pages. Returns whether one of them is suspect.
+/// Extends `record` to `length` bytes from a chain of overflow pages. Returns whether one of the pages is
+/// suspect, or `None` if the chain is corrupt.
 fn read_overflow(
     file: &PageFile<'_>,
     mut next: PageNumber,
@@ -239,7 +243,7 @@ impl PageFile<'_> {
             root,
             ..TreePages::default()
         };
-        // All leaves have the same depth, so corruption above it has hit a branch.
+        // All leaves have the same depth, so corruption at a smaller depth has hit a branch.
         let (mut leaf_depth, mut corrupt_depth) = (usize::MAX, usize::MAX);
         let mut pending = vec![(root, 1, false)];
         while let Some((number, depth, is_below_suspect)) = pending.pop() {
@@ -286,7 +290,7 @@ impl PageFile<'_> {
         })
     }
 
-    /// Reads an index, or a table without row ids.
+    /// Hands `sink` the entries of an index, or the rows of a table without row IDs, in their order.
     pub(crate) fn scan_index(&self, root: PageNumber, sink: IndexSink<'_>) {
         self.scan_subtree(root, 1, &mut BTreeSet::new(), sink);
     }
@@ -300,7 +304,7 @@ impl PageFile<'_> {
     ) {
         let page = TreePage::read(self, number);
         if page.as_ref().is_some_and(|page| page.is_suspect) {
-            // It may have had more entries.
+            // A suspect page may have had more entries, so a gap is reported.
             sink(None);
         }
         match page.filter(|_| depth <= MAX_DEPTH && visited.insert(number)) {

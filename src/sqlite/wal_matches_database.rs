@@ -41,9 +41,6 @@ const WAL_HEADERS_BYTES: usize = 32 + 24;
 
 /// The count that is recorded at the beginning of a WAL. `None` if the WAL does not begin with
 /// page 1, or if that page has no count.
-///
-/// # Errors
-/// When it cannot be read.
 pub(crate) fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
     let mut bytes = [0; WAL_HEADERS_BYTES + OFFSET + 4];
     match wal.read_exact_at(&mut bytes, 0) {
@@ -109,9 +106,6 @@ pub(crate) fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
 }
 
 /// Records the count in the open transaction, which must not have changed anything yet. Returns it.
-///
-/// # Errors
-/// When SQLite cannot read or write it.
 pub(crate) fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
     let count = count_seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())?;

@@ -36,7 +36,7 @@ pub enum Copied {
 /// Copies all of `from` into the empty file `to`: by reflink where the file system has it, else by
 /// copying its data and keeping its holes. `path` is the name of `to`. `on_progress` gets the
 /// number of bytes since its last call, and can stop the copy with an error. Not durable before
-/// [`fsync`](super::fsync).
+/// `fsync`.
 ///
 /// # Errors
 /// When reading or writing fails, or `on_progress` says to stop.

@@ -40,18 +40,12 @@ pub(crate) fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 /// Metadata of the directory entry `path`. A symbolic link is not followed.
-///
-/// # Errors
-/// When the entry does not exist, or its metadata cannot be read.
 pub(crate) fn metadata(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.metadata()
 }
 
 /// Fails unless `path` is a regular file. For a link, the error names its target. Call this before
 /// a library opens the file: the library's error would say less.
-///
-/// # Errors
-/// When it is not a regular file, is missing, or its metadata cannot be read.
 pub(crate) fn require_file(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.require_file()
 }
@@ -77,9 +71,6 @@ pub(crate) fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, 
 
 /// Fails unless `path` leads to a directory. Symbolic links are followed, for example to another
 /// disk. (Links to data files are refused.)
-///
-/// # Errors
-/// When it is missing or is not a directory.
 pub(crate) fn require_dir(path: &Path) -> io::Result<()> {
     directory_handle::open_directory(path).map(drop)
 }
@@ -103,9 +94,6 @@ pub(crate) fn is_same_dir(a: &Path, b: &Path) -> bool {
 }
 
 /// The path of the directory `dir`, absolute and without links.
-///
-/// # Errors
-/// When nothing is there.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
 pub(crate) fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
@@ -224,9 +212,6 @@ pub(crate) fn has_node_data(dir: &Path) -> bool {
 }
 
 /// The names in the directory `dir`, in no order.
-///
-/// # Errors
-/// When it cannot be read.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
     directory_handle::list(dir)
 }

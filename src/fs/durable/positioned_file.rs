@@ -1,5 +1,5 @@
-//! Reads and writes at offsets of a file that is not published yet. Nothing here is durable, and there
-//! are no crash points: whoever publishes the file syncs it first.
+//! Reads and writes at given offsets of a file that does not have its final name yet. Nothing here is
+//! durable, and there are no crash points: the code that renames the file into place syncs it first.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -19,7 +19,7 @@ impl<'a> PositionedFile<'a> {
         Ok(Self { file, path })
     }
 
-    /// Another descriptor of the file.
+    /// Duplicates the file's descriptor.
     pub(crate) fn handle(&self) -> Result<File> {
         context(self.file.try_clone(), "open", self.path)
     }

@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd as _;
 
 /// Clones the content of `from` into the empty file `to`, without moving any data. Returns false
 /// on any error, usually because the file system cannot clone (btrfs, XFS and bcachefs can). Not
-/// durable before [`super::fsync`].
+/// durable before `fsync`.
 #[must_use]
 pub fn reflink(from: &File, to: &File) -> bool {
     nix::ioctl_write_int!(ficlone, 0x94, 9);

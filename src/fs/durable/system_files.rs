@@ -1,4 +1,5 @@
-//! The operations with which root sets a service up: units, configuration, the owner of its data.
+//! The operations with which root sets a service up: writing its units and its configuration, and changing
+//! the owner of its data.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Write as _};
@@ -34,8 +35,9 @@ impl FileOwner {
         }
     }
 
-    /// The owner of a file that this user takes from `former`. Its group stays unless that is root's, because
-    /// other programs may have their access through it.
+    /// The owner that a file gets when this user takes the file over from `former`. The file keeps its
+    /// group, because other programs may have their access through that group. Only root's group is
+    /// replaced.
     pub(crate) fn taking_from(self, former: Self) -> Self {
         let gid = if former.gid == 0 {
             self.gid
@@ -46,7 +48,8 @@ impl FileOwner {
     }
 }
 
-/// Makes or replaces the file `path`, and its directory. Without an `owner`, it gets the directory's.
+/// Creates or atomically replaces the file `path`, and creates its directory if that is missing. Without an
+/// `owner`, a file that root writes belongs to the owner of the directory.
 pub(crate) fn write_file(
     path: &Path,
     bytes: &[u8],
@@ -78,14 +81,16 @@ pub(crate) fn write_file(
     fsync_parent(path)
 }
 
-/// Makes the directory `dir` for `owner` unless it exists, and its parents so that `owner` can pass them.
+/// Creates the directory `dir` if it is missing, and gives it to `owner`. Missing parents are created with
+/// a mode that lets every user traverse them.
 pub(crate) fn create_dir_for(dir: &Path, owner: FileOwner) -> Result<()> {
     create_dir_with_mode(parent(dir), PUBLIC_DIR_MODE)?;
     create_dir(dir)?;
     set_dir_owner(dir, owner)
 }
 
-/// Does nothing if `dir` exists. Everyone may pass the parents that it makes.
+/// Creates the directory `dir` with `mode`; does nothing if `dir` exists. Missing parents are created with
+/// a mode that lets every user traverse them.
 fn create_dir_with_mode(dir: &Path, mode: u32) -> Result<()> {
     if is_dir(dir) {
         return Ok(());
@@ -102,7 +107,7 @@ pub(crate) fn set_file_owner(path: &Path, owner: FileOwner) -> Result<()> {
     set_owner(open_to_write(path), path, owner).map(drop)
 }
 
-/// Gives a directory to `owner`, and nothing in it.
+/// Gives a directory to `owner`. The files in the directory keep their owners.
 pub(crate) fn set_dir_owner(dir: &Path, owner: FileOwner) -> Result<()> {
     let opened = set_owner(directory_handle::open_to_read(dir), dir, owner)?;
     fsync(&opened, dir)

@@ -1,11 +1,15 @@
-//! Makes a SQLite copy.
+//! Makes a SQLite state machine from a stream of rows.
 //!
 //! SQLite creates the tables, the `loader` writes the pairs and their index, and SQLite adds all other
 //! rows. The file needs no journal, because it is temporary until it is complete, verified and durable.
 //!
+//! - `loader`: writes the b-tree pages of the pairs and of their index directly.
+//! - `verify`: reads the copy back, and compares it with what was read from the source.
+//! - `search`: searches the copy's index for a sample of the keys, as a part of the verification.
+//!
 //! Invariant: no file that the loader has written is used before its table and its index are compared with
-//! the rows that it was given. Only [`build`] runs the loader. It returns an [`Unverified`], which empties
-//! the file unless its verification passes.
+//! the rows that the loader was given. Only [`build`] runs the loader. It returns an [`Unverified`], which
+//! empties the file unless its verification passes.
 
 mod loader;
 mod search;
@@ -50,7 +54,7 @@ pub(crate) fn build(
     let mut copy = Unverified::begin(path, purpose)?;
     let roots = create_tables(path)?;
     loader::load(path, roots, &mut feed, stop)?;
-    // The feed's current row is the first one that the loader has left.
+    // The loader stops at the first row that it cannot take, which is then the feed's current row.
     copy.is_in_key_order = feed.row().is_none();
 
     let failed = |operation| error_or_stopped(operation, path, stop);
@@ -62,7 +66,7 @@ pub(crate) fn build(
         .progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(rest_or_stop(stop)))
         .map_err(failed("watch"))?;
     insert_other_rows(&connection, &mut feed, metadata).map_err(failed("write rows to"))?;
-    // Without the sum the source has failed, and so does the verification.
+    // The sum is missing only if reading the source has failed. The verification then fails, too.
     copy.pair_sum = feed.pair_sum().unwrap_or_default();
     if purpose == Purpose::StateMachine {
         // The file then records that it is in WAL mode. It has no `-wal` file yet.
@@ -137,7 +141,7 @@ fn error_or_stopped(
     }
 }
 
-/// A progress handler.
+/// Returns a progress handler that pauses for the throttle, and interrupts SQLite once `stop` is set.
 fn rest_or_stop(stop: &Arc<AtomicBool>) -> impl FnMut() -> bool + Send + 'static {
     let stop = Arc::clone(stop);
     move || {
@@ -146,7 +150,8 @@ fn rest_or_stop(stop: &Arc<AtomicBool>) -> impl FnMut() -> bool + Send + 'static
     }
 }
 
-/// Inserts the pairs that the loader has left, the metadata, the TTLs and the idempotent writes.
+/// Inserts the pairs that the loader did not take, the metadata, the TTLs, the idempotent writes and the
+/// row checksum.
 fn insert_other_rows(
     connection: &Connection,
     feed: &mut Feed,

@@ -1,11 +1,12 @@
 //! Searches the index of a copy for a sample of its entries, as a node does for a key.
 //!
 //! SQLite decodes an entry differently when it searches, so a scan does not prove that a key can be found.
-//! Searching for every key would take as long as the copy. But a mistake in the encoding repeats: in each
+//! Searching for every key would take as long as the copy. But an error in the encoding repeats: in each
 //! page, or for each key of some length, or for each row ID of some width. So the sample has:
 //!
-//! - all entries at both ends of the index. They fill several pages, so they have every place in a page.
-//! - one in 128 of the others, spread evenly.
+//! - all entries at both ends of the index. They fill several pages, so they cover every position in a
+//!   page.
+//! - one in 128 of the other entries, spread evenly.
 //! - the first entry with each combination of the length of a key and the width of a row ID.
 //!
 //! The searches follow a scan on the same connection, so they need only pages that were just read.
@@ -17,24 +18,27 @@ use rusqlite::{Connection, OptionalExtension as _, Statement};
 
 use crate::sqlite::SEARCH_INDEX;
 
-/// So many entries at each end are in the sample. A page has fewer than 512.
+/// The number of entries at each end of the index that are in the sample. A page has fewer than 512
+/// entries.
 const ENTRIES_AT_EACH_END: u64 = 1_024;
-/// One in so many of the others is in the sample. Their searches then take a small part of the scan's time.
+/// One in this many of the other entries is in the sample. Their searches then take a small part of the
+/// scan's time.
 const ENTRIES_PER_SEARCH: u64 = 128;
-/// 2^64 divided by the golden ratio. Its multiples are spread evenly, but have no period. A fixed step could
-/// meet the same place in every page.
+/// 2^64 divided by the golden ratio. Its multiples are spread evenly, but have no period. A fixed step
+/// could hit the same position in every page.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The length of a key, and the bytes that its row ID needs.
 type Shape = (usize, u32);
 
+/// Is shown each entry of an index scan, and searches for the entries that are in the sample.
 pub(super) struct SearchSample<'a> {
     search: Statement<'a>,
     choice: Choice,
 }
 
 impl<'a> SearchSample<'a> {
-    /// For an index of so many `entries`.
+    /// Prepares the searches for an index with this number of `entries`.
     pub(super) fn new(connection: &'a Connection, entries: u64) -> rusqlite::Result<Self> {
         Ok(Self {
             search: connection.prepare(SEARCH_INDEX)?,
@@ -42,7 +46,8 @@ impl<'a> SearchSample<'a> {
         })
     }
 
-    /// Whether this entry is in the sample, and a search does not find it. Positions count from 1.
+    /// Returns true if this entry is in the sample, and a search for its key does not find its row ID.
+    /// Positions count from 1.
     pub(super) fn misses(
         &mut self,
         position: u64,
@@ -60,7 +65,7 @@ impl<'a> SearchSample<'a> {
 }
 
 fn shape_of(key_bytes: usize, row_id: i64) -> Shape {
-    // The number 1 is stored in a record's header. Any other needs a bit for its sign.
+    // The row ID 1 is stored in a record's header, and takes no byte. Any other ID needs a sign bit.
     let bits = i64::BITS - row_id.leading_zeros();
     (key_bytes, if row_id == 1 { 0 } else { bits / 8 + 1 })
 }
@@ -68,9 +73,9 @@ fn shape_of(key_bytes: usize, row_id: i64) -> Shape {
 /// Decides which entries are in the sample.
 struct Choice {
     entries: u64,
-    /// It stays small: keys of n different lengths take about n² / 2 bytes.
+    /// The shapes seen so far. The set stays small: keys of n different lengths take about n² / 2 bytes.
     shapes: BTreeSet<Shape>,
-    /// Saves most lookups in `shapes`.
+    /// The shape of the previous entry, which saves most lookups in `shapes`.
     last_shape: Option<Shape>,
 }
 

@@ -3,13 +3,15 @@
 //! `PRAGMA integrity_check` is not used for the pairs: it looks up the index entry of every row, which takes
 //! longer than copying. These checks take its place:
 //!
-//! - SQLite verifies the structure of all b-trees, and each page that it reads has its checksum.
+//! - SQLite verifies the structure of all b-trees, and each page that it reads must match its page
+//!   checksum.
 //! - A scan of the table shows that it has the source's pairs, with the row IDs from 1 on.
-//! - A scan of the index shows that its keys ascend, and that each leads to its own row.
-//! - That scan also [searches](super::search) for a sample of the keys.
+//! - A scan of the index shows that its keys ascend, and that each key leads to its own row.
+//! - The scan of the index also [searches](super::search) for a sample of the keys.
 //!
-//! If the rows came in key order, row n and entry n must both have the source's n-th key. Otherwise table
-//! and index must have the same sum of keys and row IDs, which takes a hash more for each row.
+//! If the rows came in key order, row n and entry n must both have the source's n-th key. Otherwise the
+//! table and the index must have the same sum of hashes of keys and row IDs, which costs one more hash for
+//! each row.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -64,8 +66,9 @@ pub(crate) struct Unverified {
     /// `None` once the file is verified.
     file: Option<File>,
     purpose: Purpose,
+    /// Whether the loader took all pairs, so that the table's rows are in key order.
     pub(super) is_in_key_order: bool,
-    /// The sum of the pairs that were read from the source.
+    /// The row sum of the pairs that were read from the source.
     pub(super) pair_sum: RowSum,
 }
 
@@ -83,12 +86,12 @@ impl Drop for Unverified {
 enum Keys {
     /// The n-th key has the row ID n, and this is the digest of all keys.
     InOrder(RowsDigest),
-    /// The sum of the keys, each with its row ID.
+    /// The rows are not in key order, and this is the sum of the hashes of each key with its row ID.
     Summed(RowSum),
 }
 
 impl Unverified {
-    /// For the empty file `path`.
+    /// Takes charge of the empty file `path`, before anything is written to it.
     pub(super) fn begin(path: &Path, purpose: Purpose) -> Result<Self, TargetError> {
         let file = durable::open_to_write(path);
         Ok(Self {
@@ -133,7 +136,8 @@ impl Unverified {
         };
         let wanted = expected.read.rows_digest;
         let Some(table) = table else {
-            // The error names the count, a sampled key or the digest of the copy.
+            // The table differs from the source. Find the most specific error: the count, a sampled key or
+            // the digest.
             let found = digest_of_table(path, control)?;
             expected.compare_count(found.rows, control)?;
             look_up_sample()?;
@@ -157,15 +161,15 @@ impl Unverified {
 
     /// Returns the results of [`Self::scan_table`], [`Self::scan_index`] and [`check_pages`].
     ///
-    /// SQLite begins with the table's last page. The table is scanned in the same direction, on another
-    /// thread, so that the disk reads each page once for both.
+    /// SQLite's check begins with the table's last page. The table is scanned in the same direction, on
+    /// another thread, so that the disk reads each page once for both.
     fn read_back(
         &self,
         expected: Expected<'_>,
         control: &CopyControl<'_>,
     ) -> Result<(Option<Keys>, Keys, PageChecksums), TargetError> {
         let fits = durable::metadata(&self.path).is_ok_and(|copy| memory::can_hold(copy.len()));
-        // SQLite's check is the quicker one, so it stays close behind.
+        // SQLite's check is faster than the scan of the table, so it follows, and stays close behind.
         let (leader, follower) = if fits {
             Default::default()
         } else {
@@ -185,11 +189,11 @@ impl Unverified {
         })
     }
 
-    /// Reads the table from its last row to its first. Returns what its index must hold, or `None` if it
-    /// does not have the source's rows.
+    /// Reads the table from its last row to its first. Returns what the index must hold, or `None` if the
+    /// table does not have the source's rows.
     ///
-    /// The sum shows that it has the source's pairs. If their keys descend, and their row IDs count down to
-    /// 1, then row n is the source's n-th row.
+    /// The row sum shows that the table has the source's pairs. If their keys descend, and their row IDs
+    /// count down to 1, then row n is the source's n-th row.
     fn scan_table(
         &self,
         expected: Expected<'_>,
@@ -290,7 +294,8 @@ fn hash_of_entry(key: &[u8], row_id: i64) -> RowSum {
     RowSum::pair_of_bytes(key, &row_id.to_le_bytes())
 }
 
-/// Opens the copy as a node does. The advice for a node's corrupt file would mislead here.
+/// Opens the copy as a node does. Corruption is reported as a defect of the copy, because the advice for a
+/// node's corrupt file would mislead here.
 fn open(path: &Path, access: Access) -> Result<Connection, TargetError> {
     sqlite::open(path, access).map_err(|error| match error {
         OpenError::Sqlite { source, .. } if sqlite::shows_corruption(&source) => {
@@ -311,8 +316,8 @@ fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, 
     Ok(connection)
 }
 
-/// What the check of the pages has found out about their checksums. It is reported after the comparison
-/// of the rows, whose errors tell more.
+/// The first page that failed its page checksum during [`check_pages`], if any. Such a page is reported
+/// only after the comparison of the rows, whose errors are more specific.
 #[must_use]
 struct PageChecksums {
     first_mismatch: Option<Place>,
@@ -348,7 +353,8 @@ fn require_none(defect: Option<String>, path: &Path) -> Result<(), TargetError> 
     defect.map_or(Ok(()), |defect| Err(TargetError::corrupt(path, defect)))
 }
 
-/// Computes the digest of the table. It was empty before the copy, so its n-th row has the row ID n.
+/// Computes the digest of the table. The table was empty before the copy, so its n-th row must have the row
+/// ID n.
 fn digest_of_table(path: &Path, control: &CopyControl<'_>) -> Result<RowsDigest, TargetError> {
     let failed = error_or_stopped("read back", path, &control.stop);
     let connection = open_to_verify(path, control)?;

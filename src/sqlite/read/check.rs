@@ -9,14 +9,14 @@
 //! - A search in the index must find each key. A scan alone does not prove this, because SQLite
 //!   decodes an entry differently when it searches. In key order, the searches need only pages that
 //!   were just read.
-//! - Table and index must have the same keys with the same row ids. So the hashes of their entries
+//! - Table and index must have the same keys with the same row IDs. So the hashes of their entries
 //!   must have the same sum; a sum does not depend on the order. The hash function has a random
 //!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
-//! The first of these checks and the others run side by side, each on a connection of its own.
-//! SQLite begins with the table's last page. The table is scanned in the same direction, and SQLite
-//! stays just behind that scan, so that the disk reads each page once for both. The other tables are
-//! small, and get SQLite's complete check.
+//! The first of these checks runs in parallel with the others, on a connection of its own. SQLite's check
+//! begins with the table's last page. The table is scanned in the same direction, and SQLite's check stays
+//! just behind that scan, so that the disk reads each page once for both. The other tables are small, and
+//! get SQLite's complete check.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
@@ -32,12 +32,12 @@ use crate::sqlite::tree_check::first_defect;
 use crate::sqlite::vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::sqlite::{KV, SEARCH_INDEX};
 
-/// The sum of the pairs of an intact file, or the first defect.
+/// The row sum of the pairs of an intact file, or the first defect.
 pub(crate) type SumOrDefect = Result<RowSum, String>;
 
 impl SqliteReader {
-    /// Checks the structure. A row that is not text is an error. Once `stopped` is true, the result
-    /// is meaningless.
+    /// Checks the structure of the file, and computes the row sum of its pairs. A row that is not text is
+    /// an error. Once `stopped` returns true, the result is meaningless.
     pub(crate) fn check_integrity(
         &self,
         stopped: &(dyn Fn() -> bool + Sync),
@@ -56,8 +56,8 @@ impl SqliteReader {
         Ok(Ok(pairs))
     }
 
-    /// Like `check_sequentially`, within this reader's transaction: for a database that is in use.
-    /// Asks `stopped` twice for each pair.
+    /// Like `check_sequentially`, but on one thread and within this reader's transaction, for a database
+    /// that is in use. Calls `stopped` twice for each pair.
     pub(crate) fn check_in_use(
         &self,
         stopped: &dyn Fn() -> bool,
@@ -75,7 +75,7 @@ impl SqliteReader {
     ) -> Result<SumOrDefect, SqliteError> {
         let (leader, follower) = ScanRole::pair();
         let (defect, compared) = std::thread::scope(|scope| {
-            // Without the thread, `leader` is dropped, and nothing waits for it.
+            // If the thread cannot be started, `leader` is dropped, so `follower` does not wait for it.
             let beside = Self::open(&self.path).ok().and_then(move |second| {
                 let compare = move || second.index_matches_table(leader, stopped);
                 threads::start_in(scope, "index", compare).ok()

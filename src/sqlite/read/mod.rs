@@ -1,4 +1,5 @@
-//! Reading a SQLite state machine without changing it or the files beside it.
+//! Reads a SQLite state machine without changing it or the files beside it. `check` verifies the file's
+//! integrity, and `sort` reads a file that is larger than memory in key order.
 //!
 //! A write-ahead log (WAL) that a killed node left is part of the data, so `immutable=1`, which
 //! ignores it, would lose writes. If there is no WAL, `immutable=1` keeps SQLite from creating one.
@@ -38,7 +39,7 @@ use crate::sqlite;
 const READ_ONLY: OpenFlags =
     OpenFlags::SQLITE_OPEN_READ_ONLY.union(OpenFlags::SQLITE_OPEN_NO_MUTEX);
 
-/// Receives rows with their row ids; an error ends the scan.
+/// Receives rows with their row IDs; an error ends the scan.
 type TableSink<'a> = &'a mut dyn FnMut(i64, &str, &str) -> Result<(), StopScan>;
 
 /// Why a SQLite source cannot be read.
@@ -66,7 +67,7 @@ pub enum SqliteError {
     Row {
         /// The database.
         path: PathBuf,
-        /// The row id.
+        /// The row ID.
         row: i64,
         /// `key` or `value`.
         column: &'static str,
@@ -125,8 +126,8 @@ impl SqliteReader {
         Self::from_transaction(connection, path, || false).map_err(failed)
     }
 
-    /// Reads through a `connection` to `path` that has begun a transaction. `should_stop` is asked
-    /// during each long statement, and interrupts it.
+    /// Makes a reader from a `connection` to `path` that has begun a transaction. `should_stop` is called
+    /// during each long statement, and interrupts the statement by returning true.
     pub(crate) fn from_transaction(
         mut connection: Connection,
         path: &Path,
@@ -188,8 +189,7 @@ impl SqliteReader {
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
     }
 
-    /// Hands every row to `sink` with its row id, in table order, which is roughly the order of the
-    /// file.
+    /// Hands every row to `sink` with its row ID, in table order, which is roughly the order of the file.
     fn scan_table(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
         const TABLE: &str = "SELECT key, value, rowid FROM state_machine_kv NOT INDEXED";
         self.select(TABLE, sink)
@@ -202,8 +202,7 @@ impl SqliteReader {
         self.select(TABLE, sink)
     }
 
-    /// Hands every key to `sink` with its row id and no value, in key order. SQLite reads only the
-    /// index.
+    /// Hands every key to `sink` with its row ID and no value, in key order. SQLite reads only the index.
     fn scan_index(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
         const INDEX: &str = "SELECT key, '', rowid FROM state_machine_kv \
              INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";

@@ -63,7 +63,7 @@ impl SqliteReader {
     }
 
     /// Sorts the rows, using an unnamed file in `dir`. Fails once `stopped` returns true. For the
-    /// [`Sorter`], each row is a group of its own, and the row id is the group's position.
+    /// [`Sorter`], each row is a group of its own, and the row ID is the group's position.
     pub(crate) fn sort(
         &self,
         dir: &Path,

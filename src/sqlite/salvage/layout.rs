@@ -1,8 +1,8 @@
 //! Finds the pages of each table of a corrupt SQLite file.
 //!
-//! A *stray* page is one that no root leads to, and that is not known to be free. The types of its columns
-//! tell its table. A free page keeps its former rows and their valid checksum, so only an intact free list
-//! proves that a stray page is in use.
+//! A *stray* page is a page that no root leads to, and that is not known to be free. The types of its
+//! columns show which table it belongs to. A free page keeps its former rows and its valid page checksum,
+//! so only an intact free list proves that a stray page is in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,14 @@ pub(super) const KV_INDEX: &str = "sqlite_autoindex_state_machine_kv_1";
 /// Every release makes these trees first, so their roots are known even without the schema.
 const USUAL_ROOTS: [(&str, PageNumber); 3] = [(KV, 2), (KV_INDEX, 3), (META, 4)];
 
+/// Which pages of a file belong to which tree, which are free, and which are stray.
 pub(super) struct FileLayout<'a> {
     pub(super) file: &'a PageFile<'a>,
-    /// By name. It always has those of [`USUAL_ROOTS`].
+    /// The trees, by the name of their table or index. The trees of [`USUAL_ROOTS`] are always present.
     pub(super) trees: BTreeMap<String, TreePages>,
     pub(super) free: FreePages,
     pub(super) strays: BTreeSet<PageNumber>,
+    /// Whether the schema table is intact. Otherwise a table may exist although `trees` lacks it.
     is_schema_whole: bool,
 }
 
@@ -39,7 +41,8 @@ impl<'a> FileLayout<'a> {
                 is_schema_whole = false;
                 continue;
             };
-            // A wrong root could make a free page seem to be in use.
+            // Roots from a suspect schema are not used: a wrong root could make a free page seem to be in
+            // use.
             if schema.suspect.is_empty() {
                 roots.insert(name.clone(), (*root).try_into().unwrap_or(0));
             }
@@ -70,8 +73,9 @@ impl<'a> FileLayout<'a> {
         tree.pages.contains(&page) && !tree.suspect.contains(&page)
     }
 
-    /// Hands `sink` the rows of the table `name`, and those of all stray pages if it may have some. A row
-    /// whose page may be free is suspect. Returns whether the table is known to be complete.
+    /// Hands `sink` the rows of the table `name`. If the table may have lost a branch, `sink` also gets the
+    /// rows of all stray pages. A row whose page may be free is suspect. Returns whether the table is known
+    /// to be complete.
     pub(super) fn scan(&self, name: &str, sink: &mut dyn FnMut(TreeRow)) -> bool {
         let unnamed = TreePages {
             has_gap: !self.is_schema_whole,

@@ -1,11 +1,15 @@
-//! Reads around the corrupt pages of a SQLite file, and decides which rows are verified.
+//! Saves what can be read of a corrupt SQLite file, and decides which of the saved rows are verified.
 //!
-//! A row is *suspect* if one of its pages fails its checksum, or if nothing intact shows that its page is in
-//! use. Other programs leave wrong checksums on good pages, so no row is suspect if all rows together match
-//! their checksum.
+//! The file is read page by page, without SQLite. `layout` finds the pages of each table, `pairs` saves the
+//! keys and values, and this file reads the other tables and judges the result.
 //!
-//! An outdated page passes its checksum. So the pages verify the other rows only if the corruption
-//! explains why the sum does not match, and nothing suggests that they belong to different moments.
+//! A row is *suspect* if one of its pages fails its page checksum, or if nothing intact shows that its page
+//! is in use. Other programs leave wrong page checksums on good pages, so no row is suspect if all rows
+//! together match the file's row checksum.
+//!
+//! An outdated page passes its page checksum. So page checksums verify the rows that are not suspect only
+//! if the corruption that was found explains any mismatch of the row checksum, and nothing suggests that
+//! the pages belong to different moments.
 
 mod layout;
 mod pairs;
@@ -58,7 +62,8 @@ pub(crate) fn salvage(file: &PageFile<'_>, sink: SalvagedSink<'_>) -> Result<Sal
     let has_all_rows =
         salvaged.lost.is_empty() && salvaged.suspect.is_empty() && has_all_ttls && has_all_writes;
     let is_explained = salvaged.matches_checksum.is_none() || failed_pages > 0 && !has_all_rows;
-    // `VACUUM` moves a corrupt value to a new page, and a later write may give that a valid checksum.
+    // `VACUUM` moves a corrupt value to a new page, and a later write may give that page a valid page
+    // checksum.
     let is_rewritten = layout.trees[KV]
         .suspect
         .iter()
@@ -74,7 +79,8 @@ pub(crate) fn salvage(file: &PageFile<'_>, sink: SalvagedSink<'_>) -> Result<Sal
     Ok(salvaged)
 }
 
-/// `sum` is that of the pairs.
+/// Whether the saved rows match the file's row checksum; `None` if there is no usable row checksum. `sum`
+/// is the row sum of the saved pairs.
 fn matches_checksum(other: &OtherTables, mut sum: RowSum) -> Option<bool> {
     for (index, (key, record)) in &other.idempotent_writes {
         sum += RowSum::idempotent(*index, key, record);
@@ -86,7 +92,8 @@ fn matches_checksum(other: &OtherTables, mut sum: RowSum) -> Option<bool> {
     compare_with_checksum(&metadata, sum)
 }
 
-/// Returns the keys whose TTL is suspect, and whether all can be read.
+/// Reads the TTLs into `expiries`. Returns the keys whose TTL is suspect, and whether all TTLs could be
+/// read.
 fn read_expiries(layout: &FileLayout<'_>, expiries: &mut Expiries) -> (BTreeSet<String>, bool) {
     let mut suspect = BTreeSet::new();
     let is_whole = layout.scan(expiry::TABLE, &mut |row| {
@@ -97,7 +104,7 @@ fn read_expiries(layout: &FileLayout<'_>, expiries: &mut Expiries) -> (BTreeSet<
         ] = row.columns.as_slice()
         {
             let expiry = (at.cast_unsigned(), (*ttl).try_into().unwrap_or(u32::MAX));
-            // A free page may have an earlier one.
+            // A free page may hold an earlier TTL of the same key, so the highest log index wins.
             let latest = expiries.entry(key.clone()).or_insert(expiry);
             *latest = expiry.max(*latest);
             suspect.extend(row.is_suspect.then(|| key.clone()));
@@ -106,7 +113,8 @@ fn read_expiries(layout: &FileLayout<'_>, expiries: &mut Expiries) -> (BTreeSet<
     (suspect, is_whole)
 }
 
-/// Returns the log indexes of the suspect ones, and whether all can be read.
+/// Reads the idempotent writes into `other`. Returns the log indexes of the suspect writes, and whether all
+/// writes could be read.
 fn read_idempotent_writes(
     layout: &FileLayout<'_>,
     other: &mut OtherTables,
@@ -124,7 +132,8 @@ fn read_idempotent_writes(
     (suspect, is_whole)
 }
 
-/// Stray pages are left out: from an outdated position, the Raft log would apply entries twice.
+/// Reads the metadata records. Stray pages are left out: they may hold an outdated last applied entry, from
+/// which the node would apply entries of the Raft log twice.
 fn read_records(layout: &FileLayout<'_>) -> BTreeMap<String, Vec<u8>> {
     let mut records = BTreeMap::new();
     for page in &layout.trees[META].pages {

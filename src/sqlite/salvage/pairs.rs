@@ -1,8 +1,9 @@
-//! Saves the keys and values of a corrupt SQLite file. The index has the keys once more, each with its row's
-//! id. Corruption rarely hits both, so the index names what the table has lost, and *confirms* the
-//! table's rows.
+//! Saves the keys and values of a corrupt SQLite file. The index has a second copy of each key, with the ID
+//! of its row. Corruption rarely hits both the table and the index. So the index names the keys that the
+//! table has lost, and it *confirms* a row of the table if it has the same key and row ID.
 //!
-//! Each key is saved once. Suspect rows come after all others, and of either kind, confirmed rows come first.
+//! Each key is saved once, from the most trustworthy row that has it. Rows that are not suspect are saved
+//! before suspect rows, and within each of these two groups, confirmed rows are saved first.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -16,20 +17,24 @@ use crate::sqlite::KV;
 use crate::sqlite::pages::PageNumber;
 use crate::sqlite::trees::{Column, TreeRow};
 
-/// Whether the rows of each pass are suspect, and whether they are unconfirmed.
+/// The passes over the leaves, in order. Each pass saves the rows with this `(is_suspect, is_unconfirmed)`.
 const PASSES: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
 
-/// Holds hashes in place of keys, so that the keys need not fit into memory.
+/// What is known about the saved pairs. The large sets hold hashes in place of keys, so that the keys need
+/// not fit into memory.
 #[derive(Default)]
 pub(super) struct SavedPairs {
-    /// The entries of the index.
+    /// The hash of the key and the row ID of each entry of the index.
     indexed: HashSet<u64>,
+    /// Whether entries of the index may be missing from `indexed`.
     has_index_gap: bool,
+    /// The hashes of the saved keys.
     saved: HashSet<u64>,
     /// The saved keys whose rows are suspect.
     pub(super) suspect: BTreeSet<String>,
-    /// Those of them that lie on a page which fails its checksum.
+    /// The suspect keys that lie on a page which fails its page checksum.
     pub(super) on_failed_pages: BTreeSet<String>,
+    /// The row sum of the saved pairs.
     pub(super) sum: RowSum,
     /// Whether the table has a gap, or a row that cannot be read.
     has_lost_rows: bool,
@@ -58,7 +63,7 @@ impl SavedPairs {
         if layout.free.is_intact {
             leaves.extend(&layout.strays);
         } else if table.has_lost_branch || !file.has_checksums {
-            // Without checksums, a branch may have lost a child unnoticed.
+            // Without page checksums, a branch may have lost a child unnoticed.
             leaves.extend(likeliest_first(layout));
         }
         leaves.extend(free);
@@ -69,13 +74,14 @@ impl SavedPairs {
                 }
             }
         }
-        // A page that fails its checksum may have had more rows, unless the index has just as many.
+        // A page that fails its page checksum may have had more rows, unless the index has exactly as many
+        // entries as there are saved keys.
         let agree = !layout.trees[KV_INDEX].has_gap && pairs.saved.len() == pairs.indexed.len();
         pairs.has_lost_rows |= !table.suspect.is_empty() && !agree;
         Ok(pairs)
     }
 
-    /// Returns whether the page has rows for a later pass.
+    /// Saves the rows of `page` that belong to `pass`. Returns whether the page has rows for a later pass.
     fn save_leaf(
         &mut self,
         layout: &FileLayout<'_>,
@@ -125,15 +131,17 @@ impl SavedPairs {
         self.saved.contains(&xxh3_64(key.as_bytes()))
     }
 
-    /// The keys of the index that were not saved. If rows are lost, they may also lie in its gaps. With
-    /// `joins_neighbours`, lost keys that follow each other become one range.
+    /// The keys of the index that were not saved. If the table has lost rows, each gap in the index is
+    /// reported too, as a range that may hold lost keys. With `joins_neighbours`, lost keys that follow
+    /// each other become one range.
     pub(super) fn lost_keys(
         &self,
         layout: &FileLayout<'_>,
         joins_neighbours: bool,
     ) -> Vec<LostKeys> {
         let mut lost = Vec::new();
-        // Its end stays `None` until a key follows its last gap.
+        // The range of lost keys that is being extended. After a gap, its end stays `None` until the next
+        // key.
         let mut range: Option<LostKeys> = None;
         let mut previous: Option<String> = None;
         let index_root = layout.trees[KV_INDEX].root;
@@ -164,8 +172,10 @@ impl SavedPairs {
     }
 }
 
-/// Orders the stray leaves of pairs, some of which may be free. A free leaf has no parent, and its rows have
-/// moved to other leaves or were deleted.
+/// The stray leaves that hold pairs, beginning with those that are most likely in use rather than free. A
+/// free leaf has no parent, and its rows have moved to other leaves or were deleted. So leaves with a
+/// parent come first, and then leaves are ordered by their share of rows that are duplicated or not in the
+/// index.
 fn likeliest_first(layout: &FileLayout<'_>) -> Vec<PageNumber> {
     let rows_of = |page| layout.file.rows_of_page(page).into_iter().flatten();
     let mut indexed = HashSet::new();
@@ -205,7 +215,7 @@ fn pair_in(row: &TreeRow) -> Option<(&str, &str)> {
     }
 }
 
-/// The key and the row id of an entry of the index.
+/// The key and the row ID of an entry of the index.
 fn indexed_key(entry: Option<&TreeRow>) -> Option<(&str, i64)> {
     match entry?.columns.as_slice() {
         [Column::Text(key), Column::Integer(id)] => Some((key, *id)),

@@ -1,10 +1,11 @@
 //! Verifies the [page checksums](super::page_checksum) of a database while it is received.
 //!
-//! A node that writes page checksums checks the rows of its copy before it sends it. So if every page arrives
-//! intact, the receiver need not check them again.
+//! A node that writes page checksums checks the rows of its copy before it sends the copy. So if every page
+//! arrives intact, the receiver need not check the rows again.
 
 use super::page_checksum::{LOCK_PAGE, PAGE_BYTES, is_intact, is_kept};
 
+/// Is given the bytes of a database in order, and verifies each page as soon as the page is complete.
 #[derive(Default)]
 pub(crate) struct ArrivingPages {
     count: u32,
@@ -31,7 +32,8 @@ impl ArrivingPages {
         }
     }
 
-    /// False also for a file without page checksums.
+    /// Whether the bytes so far are whole pages that all match their checksums. False for a file without
+    /// page checksums.
     pub(crate) fn are_intact(&self) -> bool {
         self.count > 0 && self.page.is_empty() && !self.has_failed
     }

@@ -24,19 +24,21 @@ const MAIN: &CStr = c"main";
 /// The header of a frame in the write-ahead log. It begins with the number of the page that follows.
 const FRAME_HEADER_BYTES: i64 = 24;
 const WAL_HEADER_BYTES: i64 = 32;
-/// The index of the write-ahead log is mapped in regions. Each begins with the page numbers of its frames,
-/// but in the first one a header takes the place of some (<https://sqlite.org/walformat.html>).
+/// The index of the write-ahead log is mapped in regions of this size. Each region begins with the page
+/// numbers of its frames. In the first region, a header takes the place of the first numbers
+/// (<https://sqlite.org/walformat.html>).
 const REGION_BYTES: c_int = 32_768;
 const NUMBERS_PER_REGION: i64 = 4096;
 const NUMBERS_IN_HEADER: i64 = 34;
-/// Asks a file for its [`Wrapper`]. SQLite leaves the numbers above 100 to applications.
+/// The file control operation that asks whether a file has a [`Wrapper`]. SQLite leaves the numbers above
+/// 100 to applications.
 const FCNTL_WRAPPER: c_int = 0x4173_7000;
 
 thread_local! {
     static FAILED_PAGE: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
-/// The page whose checksum has failed a statement on this thread since the last call.
+/// The number of the page whose wrong checksum made a statement fail on this thread since the last call.
 pub(crate) fn take_failed_page() -> Option<u32> {
     FAILED_PAGE.take()
 }
@@ -51,7 +53,7 @@ pub(crate) enum OnMismatch {
     Record,
 }
 
-/// Where a page begins.
+/// The file and the byte offset at which a page begins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
     Database(i64),
@@ -71,8 +73,8 @@ pub(crate) fn write_checksums(connection: &Connection) -> rusqlite::Result<()> {
     wrap_files(connection, MAIN).map(drop)
 }
 
-/// Verifies each page that `connection` reads from now on, of the database with the name `schema`. Returns
-/// whether that has page checksums. No transaction may be open.
+/// From this call on, verifies each page that `connection` reads from the database with the name `schema`.
+/// Returns whether that database has page checksums. No transaction may be open.
 pub(crate) fn verify_reads(
     connection: &Connection,
     schema: &CStr,
@@ -87,7 +89,8 @@ pub(crate) fn verify_reads(
     Ok(true)
 }
 
-/// The pages that [`OnMismatch::Record`] has noted, each with the reserved bytes for the content that was read.
+/// Takes the pages that [`OnMismatch::Record`] has noted. Each comes with the reserved bytes that would
+/// make its checksum valid for the content that was read.
 pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<Place, ReservedBytes> {
     let file = file_of(connection, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER).ok();
     // SAFETY: the file is of `connection`, which no other thread uses.
@@ -95,9 +98,10 @@ pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<Place, Reserv
     wrapper.map_or_else(BTreeMap::new, |wrapper| wrapper.mismatches.take())
 }
 
-/// Stores one result of [`take_mismatches`], through a `writer` of the same file. It changes only bytes
-/// that SQLite ignores, and keeps the checksum of a frame valid, so it needs no lock. The transaction that
-/// has read the page must still be open: that keeps other content out of its place.
+/// Gives a page a valid checksum, by storing one result of [`take_mismatches`] through a `writer` of the
+/// same file. This changes only bytes that SQLite ignores, and keeps the checksum of a frame valid, so it
+/// needs no lock. The transaction that has read the page must still be open, so that no other content can
+/// take the page's place.
 pub(crate) fn renew(
     writer: &Connection,
     place: Place,
@@ -129,7 +133,8 @@ fn pragma<T: FromSql>(connection: &Connection, schema: &CStr, name: &str) -> rus
     connection.query_row(&sql, [], |row| row.get(0))
 }
 
-/// Returns the wrapper of the database; `None` if that has no page checksums.
+/// Wraps the database file and its write-ahead log. Returns the wrapper of the database; `None` if the
+/// database has no page checksums.
 fn wrap_files<'c>(
     connection: &'c Connection,
     schema: &CStr,
@@ -165,7 +170,8 @@ fn wrap_files<'c>(
     Ok(wrapper)
 }
 
-/// Returns the number of reserved bytes, and then asks for `wanted` unless that is negative.
+/// Returns the current number of reserved bytes. Unless `wanted` is negative, also asks SQLite to reserve
+/// `wanted` bytes.
 fn reserved_bytes(
     connection: &Connection,
     schema: &CStr,
@@ -210,20 +216,21 @@ fn length(bytes: usize) -> c_int {
 /// A file of a connection. Each unsafe function below requires that only this thread uses it.
 type File = *mut ffi::sqlite3_file;
 
-/// Takes the place of a file's methods until the file is closed.
+/// Replaces a file's table of methods until the file is closed, and holds the state of those methods.
 #[repr(C)]
 struct Wrapper {
     /// Comes first, so that the file's pointer to its methods points to the wrapper.
     methods: ffi::sqlite3_io_methods,
     original: &'static ffi::sqlite3_io_methods,
-    /// The file itself, or the database of a write-ahead log. Its wrapper verifies the pages of both.
+    /// The database file: this file itself, or the database to which this write-ahead log belongs. The
+    /// database's wrapper verifies the pages of both files.
     database: File,
     on_mismatch: Cell<OnMismatch>,
     mismatches: RefCell<BTreeMap<Place, ReservedBytes>>,
     is_in_checkpoint: Cell<bool>,
     /// The offset of the frame whose header was written last.
     last_frame: Cell<i64>,
-    /// The page that SQLite has written since, with the offset of its frame.
+    /// The page that SQLite has written since that header, with the offset of the page's frame.
     last_page: RefCell<Option<(i64, Page)>>,
 }
 
@@ -250,8 +257,8 @@ impl Wrapper {
         unsafe { write(file, bytes.as_ptr().cast(), length(bytes.len()), at) }
     }
 
-    /// Whether to verify a read of so many `bytes` that has returned `code`. SQLite fills what is beyond the
-    /// end of a file with zeros.
+    /// Whether to verify a read of this many `bytes` that has returned `code`. A short read is verified
+    /// too, because SQLite fills what is beyond the end of a file with zeros.
     fn verifies(&self, bytes: c_int, code: c_int) -> bool {
         [ffi::SQLITE_OK, ffi::SQLITE_IOERR_SHORT_READ].contains(&code)
             && bytes == length(PAGE_BYTES)
@@ -259,7 +266,7 @@ impl Wrapper {
             && !self.is_in_checkpoint.get()
     }
 
-    /// Returns the result of the read.
+    /// Verifies a page that was read. Returns the result code that SQLite gets for the read.
     fn verify(&self, number: u32, page: &Page, place: Place) -> c_int {
         if page_checksum::is_intact(number, page) {
             return ffi::SQLITE_OK;
@@ -268,7 +275,8 @@ impl Wrapper {
             FAILED_PAGE.set(Some(number));
             return ffi::SQLITE_IOERR_DATA;
         }
-        // If the page changes during a check, only its first content has gone through all of it.
+        // Keep the first mismatch. If the page changes during a check, only its first content has gone
+        // through the whole check.
         self.mismatches
             .borrow_mut()
             .entry(place)
@@ -321,7 +329,7 @@ unsafe fn wrap<'f>(
     }
 }
 
-/// Zeros stand for what cannot be read.
+/// Reads the first page of `file`, without verifying it. Bytes that cannot be read are zeros.
 unsafe fn first_page(file: File) -> Page {
     let mut page = [0; PAGE_BYTES];
     // SAFETY: the file's own method, on a buffer of that length.
@@ -363,7 +371,8 @@ unsafe extern "C" fn file_control(file: File, operation: c_int, argument: *mut c
     }
 }
 
-/// SQLite would read only a part of each overflow page, which cannot be verified.
+/// Turns off partial page reads while reads are verified. SQLite would otherwise read only a part of each
+/// overflow page, and a part cannot be verified.
 unsafe extern "C" fn device_characteristics(file: File) -> c_int {
     // SAFETY: only a wrapped file has this method.
     unsafe {
@@ -405,8 +414,9 @@ unsafe extern "C" fn read_frame(file: File, out: *mut c_void, bytes: c_int, at: 
     }
 }
 
-/// The page that SQLite expects at `offset` of the write-ahead log, by the log's index. The frame's header
-/// would take another read, and would agree with a frame that is left from an earlier log.
+/// The number of the page that SQLite expects at `offset` of the write-ahead log, according to the log's
+/// index. The frame's header is not used for this: it would take another read, and a frame that is left
+/// over from an earlier log would match its own header.
 unsafe fn page_in_frame(database: File, offset: i64) -> Option<u32> {
     let frame = (offset - WAL_HEADER_BYTES) / (FRAME_HEADER_BYTES + PAGE_BYTES as i64);
     let slot = NUMBERS_IN_HEADER + frame;
@@ -442,10 +452,13 @@ unsafe extern "C" fn write_page(file: File, from: *const c_void, bytes: c_int, a
     }
 }
 
-/// SQLite writes the page of a new frame, and right after it the header, which has the page's number. So
-/// that page waits for its header. But a transaction may also overwrite the page of one of its earlier
-/// frames, and no header follows then. So a page that is not beyond the last frame is written at once, with
-/// the number that is in the file, and again if a header does follow.
+/// Writes to the write-ahead log, and gives each page its checksum, which depends on the page's number.
+///
+/// SQLite writes the page of a new frame, and right after it the frame's header, which has the page's
+/// number. So such a page is held back until its header arrives. But a transaction may also overwrite the
+/// page of one of its earlier frames, and no header follows then. So a page that is not beyond the last
+/// frame is written at once, with the number that is in the file, and is written again if a header does
+/// follow.
 ///
 /// The two writes keep their order, so that a kill never leaves a new header before an old page.
 unsafe extern "C" fn write_frame(file: File, from: *const c_void, bytes: c_int, at: i64) -> c_int {

@@ -21,8 +21,8 @@ use crate::os::buffer;
 const PIECE_BYTES: usize = 1 << 20;
 /// How many pieces a backward scan asks for in advance, so that the disk has several to read.
 const READ_AHEAD_PIECES: i64 = 8;
-/// How many pieces a scan drops from the page cache at once. The kernel keeps a large page that a range
-/// covers only in part.
+/// How many pieces a scan drops from the page cache at once. Several are dropped together, because the
+/// kernel keeps a large page if the dropped range covers only a part of that page.
 const DROPPED_PIECES: i64 = 8;
 /// Maximum distance between two reads that count as a scan, in either direction. A thread that
 /// reads only scattered pages needs no pieces.
@@ -40,7 +40,8 @@ pub(crate) fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
     with_large_scan(ScanRole::default(), work)
 }
 
-/// The part of a thread in a backward scan that two threads make of one file.
+/// The role of a thread when two threads scan one file backwards together. The default is a thread that
+/// scans alone.
 #[derive(Default)]
 pub(crate) struct ScanRole {
     pace: Pace,
@@ -49,8 +50,9 @@ pub(crate) struct ScanRole {
 }
 
 impl ScanRole {
-    /// A leader and its follower. The disk reads each piece once for both, however small the cache is.
-    /// The start of the file stays in the cache for the next pass.
+    /// The roles of a leader and of its follower, which reads each piece just after the leader. The disk
+    /// then reads each piece once for both, however small the page cache is. The start of the file stays in
+    /// the cache for the next pass.
     pub(crate) fn pair() -> (Self, Self) {
         let (sender, leader) = channel();
         let leader_at = i64::MAX;
@@ -64,8 +66,9 @@ impl ScanRole {
         )
     }
 
-    /// A pair for the last pass over a file. It drops what it has read from the page cache, so that the
-    /// pages with which the node serves stay there. The leader drops those that its follower skips.
+    /// Like [`pair`](Self::pair), for the last pass over a file. Both threads drop the pieces behind them
+    /// from the page cache, so that the pages from which the node serves stay cached. The leader drops the
+    /// pieces that its follower skips.
     pub(crate) fn pair_for_last_pass() -> (Self, Self) {
         let (mut leader, mut follower) = Self::pair();
         (leader.kept_pieces, follower.kept_pieces) = (Some(64), Some(8));
@@ -73,11 +76,12 @@ impl ScanRole {
     }
 }
 
+/// How a scan keeps in step with the scan of another thread.
 #[derive(Default)]
 enum Pace {
     #[default]
     Alone,
-    /// Sends the start of each piece that it goes on to.
+    /// Sends the follower the offset of each piece that the leader moves on to.
     Leader(Sender<i64>),
     /// Reads each piece after the leader, and so from the page cache.
     Follower {
@@ -87,7 +91,8 @@ enum Pace {
 }
 
 impl Pace {
-    /// Comes before each step of a backward scan, to the piece at `start`.
+    /// Call this before a backward scan moves to the piece at `start`. A leader reports the step. A
+    /// follower waits until the leader has moved past that piece, or has ended.
     fn step_to(&mut self, start: i64) {
         match self {
             Self::Alone => {}

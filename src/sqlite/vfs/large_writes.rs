@@ -1,8 +1,8 @@
 //! Joins the pages that SQLite appends to a new file into writes of 1 MiB.
 //!
-//! SQLite writes one page at a time. For such writes the kernel needs four to five times as much
-//! processor time, which is up to half of the time of a copy. The writes that remain are left to
-//! another thread, because SQLite's one thread bounds the copy.
+//! SQLite writes one page at a time. For such writes the kernel needs four to five times as much processor
+//! time, which is up to half of the time of a copy. The joined writes are made on another thread, because
+//! SQLite's single thread limits the speed of the copy.
 //!
 //! Invariants:
 //!
@@ -85,7 +85,7 @@ fn with_tail<T>(work: impl FnOnce(&mut FileTail) -> T) -> Option<T> {
 /// The end of a growing file, which is not written yet.
 #[derive(Default)]
 struct FileTail {
-    /// From the first write on.
+    /// The queue of writes to the file; `None` before the first write.
     writes: Option<QueuedWrites>,
     /// The length of the file with the queued writes, and so the offset of `bytes`.
     start: u64,

@@ -2,15 +2,24 @@
 //! on the connections that this library opens (`own_files`).
 //!
 //! - SQLite opens files by path. The replacements access files as all other code does: through the
-//!   directory that holds them, and never through a link. SQLite no longer changes a file's owner.
-//! - SQLite reads and writes page by page. A thread that reads a whole database, or makes a new
-//!   one, can ask for larger pieces instead ([`with_large_reads`], [`with_large_writes`]).
-//! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken
-//!   disk. So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite
-//!   cannot create or resize a file, its error never shows a lack of space, so [`Exhausted`]
-//!   records that.
+//!   directory that holds them, and never through a link. They also keep SQLite from changing a file's
+//!   owner.
+//! - SQLite reads and writes page by page. A thread that reads a whole database, or makes a new database,
+//!   can ask for larger pieces instead ([`with_large_reads`], [`with_large_writes`]).
+//! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken disk. So an
+//!   exhausted quota and a file size limit are reported as ENOSPC too. When SQLite cannot create or resize
+//!   a file, its error never shows a lack of space, so [`Exhausted`] records the cause.
 //! - SQLite calls a file corrupt if the disk fails a read. `take_failed_read` tells the two apart.
 //! - SQLite trusts each page that it reads. `checked_pages` gives pages a checksum, and verifies it.
+//!
+//! The submodules:
+//!
+//! - `own_files`: registers Aspen's VFS, and tells Aspen's files from those of an embedding program.
+//! - `page_checksum`: the format of a page checksum.
+//! - `checked_pages`: writes and verifies page checksums below a connection.
+//! - `arriving_pages`: verifies the page checksums of a database while it is received.
+//! - `large_reads`, `large_writes`: read and write a database in pieces of 1 MiB.
+//! - `queued_writes`: the thread that performs the writes of `large_writes`.
 
 pub(crate) mod arriving_pages;
 pub(crate) mod checked_pages;
@@ -60,7 +69,7 @@ pub(crate) fn take_failed_read() -> bool {
     HAS_FAILED_READ.take()
 }
 
-/// The name of the VFS for Aspen's connections. Only they get the replacements.
+/// The name of the VFS for Aspen's connections. Only connections that use it get the replacements.
 pub(crate) fn vfs() -> &'static CStr {
     install();
     VFS
@@ -84,8 +93,9 @@ fn install() {
     });
 }
 
-/// A call on a file that is not Aspen's goes on to the function that SQLite had, which may be the
-/// program's own replacement. `None` if SQLite lets nothing be replaced.
+/// Replaces the entries in SQLite's table of system calls. A call on a file that is not Aspen's goes on to
+/// the function that SQLite had before, which may be the embedding program's own replacement. `None` if
+/// this build of SQLite does not let system calls be replaced.
 fn replace_system_calls() -> Option<()> {
     type Untyped = unsafe extern "C" fn();
     // SAFETY: `sqlite3_vfs_find` initializes SQLite, whose VFS objects are static.
@@ -119,7 +129,7 @@ fn replace_system_calls() -> Option<()> {
     replace!(c"write", write(file: c_int, from: *const c_void, bytes: usize) -> isize);
     replace!(c"ftruncate", truncate(file: c_int, length: off_t) -> c_int);
     replace!(c"fchown", keep_owner(file: c_int, user: libc::uid_t, group: libc::gid_t) -> c_int);
-    // Of each pair, a build of SQLite has only one.
+    // A build of SQLite uses either `pread` or `pread64`, and either `pwrite` or `pwrite64`.
     replace!(c"pread", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
     replace!(c"pread64", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
     replace!(c"pwrite", write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize);

@@ -1,8 +1,9 @@
 //! Tells Aspen's files from those of a program that embeds the library.
 //!
-//! SQLite has one table of system calls for the whole process. So Aspen's connections name a VFS of their
-//! own, which is SQLite's, except that it marks the thread for the length of each call. The journal, the
-//! write-ahead log and its index, temporary files and attached databases all use their connection's VFS.
+//! SQLite has one table of system calls for the whole process. So Aspen's connections use a VFS of their
+//! own. It behaves like SQLite's Unix VFS, but *marks* the thread, by setting a thread-local flag, for the
+//! duration of each call. A replaced system call reads that flag. The journal, the write-ahead log and its
+//! index, temporary files and attached databases all use their connection's VFS.
 //!
 //! Invariants:
 //!
@@ -19,7 +20,8 @@ thread_local! {
     static IS_IN_CALL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Where a file has its [`Methods`]: after SQLite's part, which has the same size in every Unix VFS.
+/// The offset of the [`Methods`] within a `sqlite3_file`. They follow SQLite's own part, which has the same
+/// size in every Unix VFS.
 static METHODS_AT: AtomicUsize = AtomicUsize::new(0);
 
 /// Whether SQLite is working on one of Aspen's files on this thread.
@@ -41,6 +43,7 @@ struct Vfs {
     original: *mut sqlite3_vfs,
 }
 
+/// The methods of one open file: the wrappers that mark the thread, and the methods that they call.
 struct Methods {
     marking: sqlite3_io_methods,
     original: &'static sqlite3_io_methods,
@@ -65,7 +68,8 @@ pub(super) fn register(name: &'static CStr, original: &CStr) {
     }
 }
 
-/// The file's own pointer to its methods would not do: `checked_pages` replaces it.
+/// Finds the [`Methods`] of `file` by their offset. The file's own pointer to its methods cannot be used
+/// for this, because `checked_pages` replaces that pointer.
 fn methods_of(file: *mut sqlite3_file) -> *mut Methods {
     file.wrapping_byte_add(METHODS_AT.load(Ordering::Relaxed))
         .cast()

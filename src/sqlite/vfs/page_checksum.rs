@@ -10,7 +10,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A file has page checksums if its pages have this size, and [`RESERVED_BYTES`].
+/// A file has page checksums if its pages have this size, and each has [`RESERVED_BYTES`] reserved bytes.
 pub(crate) const PAGE_BYTES: usize = 4096;
 pub(crate) const RESERVED_BYTES: usize = 16;
 pub(super) const CHECKSUM_AT: usize = PAGE_BYTES - RESERVED_BYTES;
@@ -58,10 +58,10 @@ pub(crate) fn is_intact(number: u32, page: &[u8]) -> bool {
 /// Like [`seal`], for a page on its way into the write-ahead log. Any program's checkpoint then copies
 /// a page with a valid checksum.
 ///
-/// SQLite has already computed the frame's own checksum, and a recovery would drop a frame that no
-/// longer matches it. For each two 32-bit words `x` and `y`, that checksum does `s0 += x + s1` and
-/// `s1 += y + s0` (<https://sqlite.org/fileformat2.html#checksum_algorithm>). So changing them by `dx` and
-/// `dy` changes the sums by `dx` and `dx + dy`. The two words of padding take that back.
+/// SQLite has already computed the frame's own checksum, and a recovery would drop a frame that no longer
+/// matches it. For each two 32-bit words `x` and `y`, that checksum does `s0 += x + s1` and `s1 += y + s0`
+/// (<https://sqlite.org/fileformat2.html#checksum_algorithm>). So changing the words by `dx` and `dy`
+/// changes the sums by `dx` and `dx + dy`. The two words of padding are chosen to cancel that change.
 pub(super) fn seal_in_frame(number: u32, page: &mut Page) {
     let [old_x, old_y, ..] = reserved_words(page);
     seal(number, page);
@@ -74,7 +74,8 @@ pub(super) fn seal_in_frame(number: u32, page: &mut Page) {
     page[CHECKSUM_AT..].copy_from_slice(words.as_flattened());
 }
 
-/// SQLite sums a write-ahead log in the byte order of the machine that has begun it.
+/// The reserved bytes as words in native byte order: SQLite computes the frame checksums of a write-ahead
+/// log in the byte order of the machine that began the log.
 fn reserved_words(page: &Page) -> [u32; 4] {
     let (words, _) = page[CHECKSUM_AT..].as_chunks();
     std::array::from_fn(|at| u32::from_ne_bytes(words[at]))

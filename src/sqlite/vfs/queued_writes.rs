@@ -29,7 +29,7 @@ struct Write {
 
 struct Writer {
     queue: SyncSender<Write>,
-    /// Ends with the first write that fails.
+    /// The thread exits at the first write that fails, and returns that error.
     thread: JoinHandle<io::Result<()>>,
 }
 
@@ -48,7 +48,7 @@ impl QueuedWrites {
         &self.file
     }
 
-    /// Queues a write. The error may be that of an earlier one.
+    /// Queues a write. A returned error may belong to an earlier write.
     pub(super) fn push(&mut self, at: u64, bytes: Vec<u8>) -> io::Result<()> {
         if self.writer.is_none() {
             self.writer = self.start_writer();
@@ -71,7 +71,7 @@ impl QueuedWrites {
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 
-    /// `None` if the system has no thread to spare.
+    /// Starts the writing thread; `None` if the system cannot start a thread.
     fn start_writer(&self) -> Option<Writer> {
         // SAFETY: the thread is joined before `self` is gone, and does not close the file.
         let file = ManuallyDrop::new(unsafe { File::from_raw_fd(self.file.as_raw_fd()) });

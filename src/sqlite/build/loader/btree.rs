@@ -11,23 +11,23 @@ use super::put_varint;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::pages::{INDEX_BRANCH, INDEX_LEAF, PageNumber, TABLE_BRANCH, TABLE_LEAF};
 
-/// An index page takes no more cells once it has used this much, which is what SQLite's own inserts in
-/// key order leave. In a full index, each of the node's first new keys would split a page. The table
-/// needs no room, because new rows go to its end.
+/// An index page takes no more cells once this many of its bytes are used. SQLite's own inserts in key
+/// order fill a page as far. With full index pages, each of the node's first new keys would split a page.
+/// The table needs no spare room, because new rows go to its end.
 const INDEX_FILL_BYTES: usize = USABLE_BYTES * 7 / 8;
 const POINTER_BYTES: usize = 2;
 
 pub(super) struct BTree {
     root: PageNumber,
     branch_kind: u8,
-    /// The leaf comes first.
+    /// One level for each height of the tree, beginning with the leaves.
     levels: Vec<Level>,
 }
 
 struct Level {
     page: OpenPage,
-    /// The first cell that `page` had no room for. It moves up as the separator once a further cell
-    /// arrives to begin the next page.
+    /// The first cell that `page` had no room for. Once a further cell arrives to begin the next page, this
+    /// cell moves up into the parent as the separator of the two pages.
     waiting: Option<Vec<u8>>,
 }
 
@@ -66,7 +66,7 @@ impl BTree {
     ) -> Result<(), TargetError> {
         let leaf = &mut self.levels[0].page;
         if !leaf.has_room(cell) {
-            // A table has all rows in its leaves. Its separator is only the last row ID of a child.
+            // A table has all rows in its leaves, so a separator holds only the last row ID of a child.
             let mut branch_cell = pages.append(leaf.complete(None))?.to_be_bytes().to_vec();
             put_varint(&mut branch_cell, row_id - 1);
             self.push(1, &branch_cell, pages)?;
@@ -105,8 +105,8 @@ impl BTree {
         Ok(())
     }
 
-    /// Writes the open page at `height`, and moves the cell that follows it into its parent. A branch
-    /// keeps that cell's child, as its rightmost one.
+    /// Writes the open page at `height`, and moves `separator`, the cell that follows the page, into the
+    /// parent. If the page is a branch, the separator's child becomes the page's rightmost child.
     fn end_page(
         &mut self,
         height: usize,
@@ -121,13 +121,14 @@ impl BTree {
         self.push(height + 1, &[&number.to_be_bytes(), key].concat(), pages)
     }
 
-    /// Writes the open pages. Each is the rightmost child of the one above it.
+    /// Writes the open pages. Each of them is the rightmost child of the open page one level up.
     pub(super) fn finish(mut self, pages: &mut PageWriter<'_>) -> Result<(), TargetError> {
         let mut right_child = None;
         let mut height = 0;
         loop {
             if let Some(last) = self.levels[height].waiting.take() {
-                // No cell follows it, so it begins the next page, and the one before it moves up.
+                // No cell follows the waiting cell, so it cannot be a separator. It begins the next page
+                // instead, and the last cell of the full page moves up.
                 let separator = self.levels[height].page.pop();
                 self.end_page(height, &separator, pages)?;
                 self.levels[height].page.push(&last);
@@ -172,7 +173,8 @@ impl OpenPage {
         header_bytes + POINTER_BYTES * self.cells
     }
 
-    /// The format's limits on a cell let an empty page take any one, and an index page any four.
+    /// Whether `cell` may be added. The file format limits the size of a cell, so that an empty page has
+    /// room for any cell, and an index page for any four cells.
     fn has_room(&self, cell: &[u8]) -> bool {
         let free = self.content_at - self.pointers_end();
         let is_index = matches!(self.kind, INDEX_LEAF | INDEX_BRANCH);
@@ -190,7 +192,7 @@ impl OpenPage {
         self.last_cell_bytes = cell.len();
     }
 
-    /// Takes the last cell back. It works only once after a [`push`](Self::push).
+    /// Removes the last cell and returns it. This works only once after each [`push`](Self::push).
     fn pop(&mut self) -> Vec<u8> {
         let cell = self.bytes[self.content_at..][..self.last_cell_bytes].to_vec();
         self.content_at += cell.len();
@@ -213,7 +215,7 @@ impl OpenPage {
         self.bytes.as_slice()
     }
 
-    /// `number` is a count or an offset within the page, so it fits.
+    /// Writes a big-endian `u16`. `number` is a count or an offset within the page, so it fits.
     fn put_u16(&mut self, at: usize, number: usize) {
         let [.., high, low] = number.to_be_bytes();
         self.bytes[at..at + 2].copy_from_slice(&[high, low]);

@@ -1,11 +1,12 @@
 //! Bulk-loads the table of pairs and its index from sorted rows, in SQLite's file format
 //! (<https://sqlite.org/fileformat2.html>).
 //!
-//! Both b-trees are built from the leaves up, so no row is searched for, no page is split, and each
-//! page is written once. This file encodes the cells, `btree` puts them into pages, and `page_writer`
-//! appends those to the file.
+//! Both b-trees are built from the leaves up, so no row is searched for, no page is split, and each page is
+//! written once. This file encodes the cells, `btree` puts the cells into pages, and `page_writer` appends
+//! the pages to the file.
 //!
-//! Nothing trusts the result: it is compared with the rows before it is used (`super::verify`).
+//! Invariant: the loaded file is not trusted. It is compared with the source's rows before it is used
+//! (`super::verify`).
 
 mod btree;
 mod page_writer;
@@ -24,7 +25,7 @@ use crate::rows::write_error::TargetError;
 use crate::sqlite::pages::{INDEX_LEAF, PageNumber, TABLE_LEAF, local_bytes};
 use crate::sqlite::{KV, MAX_ROW_BYTES, ROW_OVERHEAD_BYTES};
 
-/// The pages that SQLite has given to the empty table of pairs and to its index.
+/// The root pages that SQLite has given to the empty table of pairs and to its index.
 #[derive(Clone, Copy)]
 pub(super) struct Roots {
     table: PageNumber,
@@ -42,7 +43,7 @@ impl Roots {
     }
 }
 
-/// Loads pairs into the database `path`, which has none yet. No connection may have it open.
+/// Loads pairs into the database `path`, which has no pairs yet. No connection may have it open.
 ///
 /// Ends at the first pair whose key does not ascend, or that may be too long for SQLite. That pair is
 /// then the feed's [current row](Feed::row).
@@ -76,7 +77,7 @@ struct Loader<'a> {
     pages: PageWriter<'a>,
     table: BTree,
     index: BTree,
-    /// Also the last row ID.
+    /// The number of rows so far, which is also the last row ID.
     rows: u64,
     last_key: Vec<u8>,
     /// The header of the current record. Like `cell`, it is kept to save an allocation for each row.
@@ -104,7 +105,8 @@ impl Loader<'_> {
         self.index.push_entry(&self.cell, &mut self.pages)
     }
 
-    /// Makes the `cell` for a page of this `kind`, and writes what exceeds it to overflow pages.
+    /// Encodes a record into `self.cell`, for a page of this `kind`. The part of the record that does not
+    /// fit into the cell is written to overflow pages.
     fn encode_cell(&mut self, kind: u8, columns: [Column<'_>; 2]) -> Result<(), TargetError> {
         let [first, second] = columns;
         self.header.clear();
@@ -130,7 +132,8 @@ impl Loader<'_> {
     }
 }
 
-/// Appends a chain of pages. Each begins with the number of the next one, and the last with 0.
+/// Appends a chain of overflow pages. Each page begins with the number of the next page, or with 0 if it is
+/// the last.
 fn write_overflow(
     mut rest: RecordParts<'_>,
     pages: &mut PageWriter<'_>,
@@ -164,7 +167,7 @@ impl<'a> Column<'a> {
         Self { serial_type, bytes }
     }
 
-    /// Takes the fewest bytes that hold the number with its sign, as SQLite does.
+    /// Encodes a row ID in the fewest bytes that hold the number with its sign, as SQLite does.
     fn row_id(big_endian: &'a [u8; 8]) -> Self {
         let (serial_type, length) = match u64::from_be_bytes(*big_endian) {
             1 => (9, 0),
@@ -180,8 +183,8 @@ impl<'a> Column<'a> {
     }
 }
 
-/// What is left of a record's header and its two columns. They are not joined, because a value can
-/// have hundreds of megabytes.
+/// The bytes of a record that are not written yet: the rest of its header and of its two columns. The three
+/// parts are not joined, because a value can have hundreds of megabytes.
 struct RecordParts<'a>([&'a [u8]; 3]);
 
 impl RecordParts<'_> {

@@ -1,4 +1,4 @@
-//! Numbers the loader's pages, gives each its checksum, and appends them to the file in large writes.
+//! Numbers the loader's pages, gives each its page checksum, and appends them to the file in large writes.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +12,12 @@ use crate::sqlite::vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES, RESERVED_BY
 
 /// The part of a page before its checksum.
 pub(super) const USABLE_BYTES: usize = PAGE_BYTES - RESERVED_BYTES;
-/// Pages of one write: 1 MiB, for which the kernel needs a fourth of the time of single pages. Writes end
-/// at multiples of this, so none spans the lock page.
+/// The number of pages in one write: 1 MiB. The kernel needs a quarter of the time that it needs for single
+/// pages. Writes end at multiples of this number, so no write spans the lock page.
 const PAGES_PER_WRITE: PageNumber = 256;
 
-/// The number of the page that follows `number`. At the format's limit of 16 TiB the numbers repeat, and
-/// SQLite's check refuses the file.
+/// The number of the page that follows `number`, skipping the lock page. At the format's limit of 16 TiB
+/// the last number repeats, and SQLite's check then refuses the file.
 pub(super) fn page_after(number: PageNumber) -> PageNumber {
     match number.saturating_add(1) {
         LOCK_PAGE => LOCK_PAGE + 1,
@@ -79,7 +79,7 @@ impl<'a> PageWriter<'a> {
         Ok(self.file.write_at(&page, offset_of(number))?)
     }
 
-    /// Writes the last pages, and their new number into the header.
+    /// Writes the buffered pages, and stores the new page count in the database header.
     pub(super) fn finish(mut self) -> Result<(), TargetError> {
         self.flush()?;
         let mut first_page = [0; USABLE_BYTES];
@@ -89,7 +89,8 @@ impl<'a> PageWriter<'a> {
         self.overwrite(1, &first_page)
     }
 
-    /// A single value can fill many writes, so this obeys the stop flag and the throttle, too.
+    /// Writes the buffered pages. A single value can fill many writes, so the stop flag and the throttle
+    /// are checked here, and not only between rows.
     fn flush(&mut self) -> Result<(), TargetError> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(TargetError::Stopped);

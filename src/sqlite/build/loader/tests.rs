@@ -1,4 +1,4 @@
-//! Holds the loader against SQLite itself.
+//! Compares the loader's files with those that SQLite itself makes.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use std::collections::BTreeMap;
