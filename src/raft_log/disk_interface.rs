@@ -56,7 +56,7 @@ impl Disk for FileSystem {
         4 << 20
     }
 
-    /// A node that writes little needs no WAL.
+    /// A node that writes little needs no WAL, so the WAL is created only after this many groups.
     fn groups_without_wal(&self) -> u64 {
         64
     }

@@ -15,7 +15,7 @@ pub(super) struct EntrySizes {
     points: VecDeque<Point>,
     /// The point after the last entry.
     end: Point,
-    /// Whether some entries are only assumed to have the same size.
+    /// Whether some sizes are estimates: the entries given to `new` are assumed to have equal sizes.
     pub(super) is_assumed: bool,
 }
 

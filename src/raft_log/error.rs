@@ -71,7 +71,7 @@ pub enum LogError {
         /// What is wrong with it.
         source: Arc<RecordError>,
     },
-    /// A read or write of the file or its WAL fails, or a thread of the log fails.
+    /// A read or write of the file or its WAL fails, or a thread of the log cannot be started.
     #[error(
         "cannot {operation} the Raft log {}; see the kernel's log (dmesg) about its disk, and start the \
          node again",
@@ -106,7 +106,7 @@ pub enum LogError {
         path: PathBuf,
         /// The index that the next entry must have.
         expected: u64,
-        /// The index that it has.
+        /// The index that the appended entry has.
         found: u64,
     },
     /// A thread of the log has panicked. This is a bug, and says nothing about the file.
@@ -142,7 +142,7 @@ impl LogError {
         }
     }
 
-    /// The exit code that fits.
+    /// The exit code of a process that ends with this error.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {

@@ -41,11 +41,13 @@ use crate::redb::tables::{RAFT_LOG, RAFT_META};
 /// inner pages of the B-tree. Recent entries have a cache of their own. redb's default is 1 GiB.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// No start reads all of a log with more bytes than this. The default `raft.log_keep` stays below it.
-/// Unit tests reach it with little data.
+/// Above this many bytes a log is *long*: its commits save the allocator's state, so that no start has to
+/// read the whole file. The default `raft.log_keep` stays below this limit. The limit is lower in unit
+/// tests, so that they reach it with little data.
 pub(super) const LONG_BYTES: u64 = if cfg!(test) { 2 << 20 } else { 352 << 20 };
 
-/// A file of this size has held a long log. redb would never give its space back.
+/// A file larger than this has held a long log. redb would never give that space back, so a purge
+/// replaces the file with a copy.
 const OVERSIZED_BYTES: u64 = 3 * LONG_BYTES;
 
 /// The open file.
@@ -54,21 +56,22 @@ pub(super) struct LogFile {
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// `None` once closed.
     database: RwLock<Option<Attached>>,
-    /// Held during a transaction that writes.
+    /// Held during a write transaction.
     writing: Mutex<()>,
-    /// The commit before that transaction. Reads use it, so that they never wait for a write.
+    /// While a write transaction is open, the last commit before it. Reads use this commit, so that they
+    /// never wait for a write.
     before_write: Mutex<Option<Arc<PinnedCommit>>>,
     /// The first corruption that a read has met.
     pub(super) corruption: OnceLock<LogError>,
     /// See [`Log::corrupt_up_to`](super::Log::corrupt_up_to).
     pub(super) corrupt_up_to: Mutex<Option<u64>>,
-    /// Whether a copy of the file has failed. It would probably fail again.
+    /// Whether an attempt to purge by copying has failed. Another attempt would probably fail too.
     has_failed_copy: AtomicBool,
     /// How often the file and its WAL were synced.
     pub(super) syncs: Arc<AtomicU64>,
 }
 
-/// A database, and its file as the database reads it.
+/// An open redb database, and the backend through which reads fetch its pages to verify their checksums.
 struct Attached {
     opened: Opened,
     pages: Weak<dyn StorageBackend>,
@@ -93,7 +96,8 @@ impl Attached {
         Ok(Self { opened, pages })
     }
 
-    /// The caller holds `before_write`, and no transaction is open.
+    /// Pins the last commit for reading. The caller holds `before_write`, and no write transaction is
+    /// open.
     fn pin(&self) -> Result<Arc<PinnedCommit>, redb::Error> {
         let file = self.pages.upgrade().ok_or(redb::Error::DatabaseClosed)?;
         let length = file.len()?;
@@ -111,7 +115,7 @@ pub(super) struct ReadEntries {
     pub(super) reached_limit: bool,
 }
 
-/// The tables in a transaction that writes.
+/// The tables of a write transaction.
 pub(super) struct Tables<'t> {
     pub(super) entries: Table<'t, u64, &'static [u8]>,
     pub(super) meta: MetaTable<'t>,
@@ -138,7 +142,7 @@ impl LogFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => create(path, begins_after)?,
             other => other.map_err(|error| cannot_open(path, error.into()))?,
         };
-        // redb would make a new database in an empty file.
+        // Refuse an empty file: redb would silently create a new database in it.
         if file.metadata().is_ok_and(|metadata| metadata.len() == 0) {
             return Err(corrupt(path, "it is empty".into()));
         }
@@ -206,14 +210,16 @@ impl LogFile {
             transaction.commit()?;
             Ok(result)
         });
-        // After a failed commit, the file's header may describe pages that were never written.
+        // After a failed commit, the file's header may describe pages that were never written. So reads
+        // then keep using the commit in `before_write`.
         if written.is_ok() {
             *self.before_write.lock() = None;
         }
         written
     }
 
-    /// Hands the rows of `table` from the key `first` on to `sink`. Every page is checked.
+    /// Passes the rows of `table` to `sink`, starting at the key `first`. Verifies the checksum of each
+    /// page.
     fn scan(&self, table: &str, first: &[u8], sink: BytesSink<'_, ()>) -> Result<(), LogError> {
         let scanned = self.with_database(|database| {
             let before_write = self.before_write.lock();
@@ -227,8 +233,9 @@ impl LogFile {
         })
     }
 
-    /// Reads the entries from `from` up to `to`, exclusive, or up to the first missing one. Returns
-    /// as many as fit into `max_bytes` bytes, and at least one if `at_least_one`. Every page is checked.
+    /// Reads the entries from `from` up to `to`, exclusive, or up to the first missing entry. Returns as
+    /// many as fit into `max_bytes` bytes, and at least one if `at_least_one`. Verifies the checksum of
+    /// each page.
     pub(super) fn read(
         &self,
         from: u64,
@@ -258,7 +265,7 @@ impl LogFile {
         Ok(read)
     }
 
-    /// Reads all metadata records. Every page is checked.
+    /// Reads all metadata records. Verifies the checksum of each page.
     pub(super) fn records(&self) -> Result<Vec<(String, Vec<u8>)>, LogError> {
         let mut records = Vec::new();
         self.scan(RAFT_META, b"", &mut |name, value| {
@@ -268,7 +275,8 @@ impl LogFile {
         Ok(records)
     }
 
-    /// Whether a copy would give much space back, if the log is no longer long.
+    /// Whether to purge by copying: the file is oversized, the disk has room for a copy, and no copy has
+    /// failed before. The caller checks that the log itself is no longer long.
     pub(super) fn is_worth_copying(&self) -> bool {
         let free = || durable::free_space(durable::parent(&self.path));
         allocated_bytes(&self.path) > OVERSIZED_BYTES
@@ -276,9 +284,9 @@ impl LogFile {
             && matches!(free(), Ok(Some(free)) if free > OVERSIZED_BYTES)
     }
 
-    /// Purges the entries up to `upto` by replacing the file with a copy of the rest. Unlike redb, this
-    /// reads none of the purged pages, so they may be many or corrupt. Returns false, and changes nothing,
-    /// if the copy cannot be made.
+    /// Purges the entries up to `upto` by replacing the file with a copy of the later entries. Unlike a
+    /// deletion in redb, this reads none of the purged pages, so it works even if they are many or
+    /// corrupt. Returns false, and changes nothing, if the copy cannot be made.
     pub(super) fn replace_with_entries_after(&self, upto: LogId) -> Result<bool, LogError> {
         let _writing = self.writing.lock();
         let temporary = names::temporary(&self.path);
@@ -298,7 +306,8 @@ impl LogFile {
         }
         let former = self.database.write().replace(copy);
         durable::fsync_parent(&self.path)?;
-        // Freeing the blocks of a large file takes a while. Without a thread, it happens here.
+        // Freeing the blocks of a large file takes a while, so another thread closes the old file. If
+        // that thread cannot be started, the file is closed here.
         let _ = threads::start("raft-log-free", move || drop((former, old)));
         Ok(true)
     }

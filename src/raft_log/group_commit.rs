@@ -1,9 +1,9 @@
-//! The thread that makes operations durable.
+//! The writer, which makes queued operations durable.
 //!
-//! It takes a group of queued operations, makes them durable with one fdatasync, and calls their
-//! `done`. Meanwhile the next group accumulates. A small group that only appends is written to the
-//! WAL, if there is one, and is flushed later. Any other group goes into the log's file in one
-//! transaction, after the entries that are not yet flushed.
+//! The writer takes a group of queued operations, makes them durable with one fdatasync, and calls their
+//! `done`. Meanwhile the next group accumulates. A small group that only appends is written to the WAL,
+//! if there is one, and is flushed later. Any other group goes into the log's file in one transaction,
+//! after the entries that are not yet flushed.
 //!
 //! A long purge is done in pieces, so that no other operation has to wait for all of it. Each piece
 //! is part of a flush, and records how far the purge got. Later operations may become durable
@@ -369,7 +369,7 @@ impl QueueWriter {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Ends the log. All operations that wait, and all later ones, get the error.
+    /// Marks the log as failed. All waiting operations, and all later ones, get the error.
     fn fail(&mut self, error: &LogError) {
         self.purging = None;
         let mut waiting = std::mem::take(&mut self.group_waiters);

@@ -39,7 +39,7 @@ pub(super) struct LogSummary {
     /// The encoded [`Mark`](super::wal::Mark): which WAL belongs to this file, and where its replay
     /// begins. `None` if the file holds the whole log.
     pub(super) mark: Option<Vec<u8>>,
-    /// Each new WAL has a random id. This is the id of the last one that was flushed completely.
+    /// The ID of the last WAL that was flushed completely. Each new WAL gets a random ID.
     pub(super) last_flushed_wal_id: Option<Vec<u8>>,
 }
 
@@ -187,8 +187,9 @@ fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, Re
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))
 }
 
-/// The entries after `last` that only the write-ahead log of the log `path` has. `records` is the log's
-/// metadata, which names that file. Fails as opening the log would, but changes nothing.
+/// Reads the entries after `last` that are only in the WAL of the log at `path`. `records` is the log's
+/// metadata, whose mark identifies the WAL. Fails in the same cases as the WAL's recovery, but changes
+/// nothing.
 pub(crate) fn entries_in_wal(
     path: &Path,
     records: &BTreeMap<String, Vec<u8>>,

@@ -1,14 +1,26 @@
-//! The Raft log, in redb: entries, vote, committed and purged position.
+//! The Raft log: its entries, the vote, and the committed and purged positions, stored in a redb file.
 //!
-//! Operations wait in a `queue`, in order. The writer (`group_commit`) makes all queued operations
-//! durable with one fdatasync. It writes them either directly into redb, or into the `wal`, from
-//! which the `wal_flusher` later moves them into redb. The writer has its own thread; in a
-//! simulation, the [`Disk`] calls it instead. On a full disk, writes wait for space
-//! (`redb_backend`).
+//! A change, such as an append, is an *operation*. It is queued together with a `done` callback, and
+//! readers see it at once; only [`Log::meta`] reads what is durable. One writer takes the queued
+//! operations as a group, makes them durable with one fdatasync, and calls their callbacks. Small appends
+//! go into a write-ahead log (WAL), which is faster to sync, and are *flushed* into redb later.
+//! Everything else goes into redb directly. The bounds, the vote and the newest entries are also kept in
+//! memory.
 //!
-//! Readers see an operation as soon as it is queued; only [`Log::meta`] reads what is durable. The
-//! bounds and the newest entries are in memory (`recent_entries`), and so is the vote. Older
-//! entries are in the `file`, which `inspect` samples when it is opened, and `scrub` checks in full.
+//! - `queue`: the operations that wait for the writer.
+//! - `group_commit`: the writer, which has its own thread. In a simulation, the [`Disk`] calls it
+//!   instead.
+//! - `wal`: the WAL's format, and its recovery after a crash.
+//! - `wal_flusher`: creates the WAL and flushes it in the background, and purges entries.
+//! - `file`, `tables`: the redb file and its tables.
+//! - `redb_backend`: the I/O below redb, which waits for space on a full disk.
+//! - `recent_entries`: the bounds and the newest entries, in memory.
+//! - `entry_sizes`: estimates how many bytes the newest entries take.
+//! - `inspect`: the quick checks when the file is opened.
+//! - `scrub`: checks the whole file while it is in use.
+//! - `disk_interface`: lets tests replace the disk.
+//! - `work`: the counters that reveal a stalled disk.
+//! - `error`: the log's errors.
 //!
 //! Invariants:
 //!
@@ -108,13 +120,14 @@ struct OpenLog {
 enum WriterMode {
     /// A thread; `None` once closed.
     Thread(Mutex<Option<JoinHandle<Result<(), LogError>>>>),
-    /// The disk decides when, and writes through a `ManualWriter`.
+    /// No thread: a simulated disk decides when to write, and does so through a `ManualWriter`.
     Manual(Arc<dyn Disk>, Box<Mutex<QueueWriter>>),
 }
 
 impl Log {
-    /// Opens the log at `path`, or makes an empty one whose entries go on after `begins_after`. A
-    /// short log that was not closed is repaired first, which reads all of it.
+    /// Opens the log at `path`. If there is none, creates an empty log whose first entry will follow
+    /// `begins_after`. A log that was not closed is repaired first, which reads the whole file unless the
+    /// log is long (see `file`).
     ///
     /// # Errors
     /// When the file cannot be made or opened, is in an older format, is no log, or shows corruption at
@@ -143,10 +156,8 @@ impl Log {
         })))
     }
 
-    /// Like [`Self::open`], but `disk` decides where the log is written, and when.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
+    /// Like [`Self::open`], but without a writer thread: `disk` decides where the log is written, and
+    /// when.
     pub(crate) fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -358,11 +369,8 @@ impl Log {
         self.queue().file.corruption.get().cloned()
     }
 
-    /// Reads a metadata record other than Raft's own, such as the node's identity. It reads the
-    /// file, so it does not see a change that is only queued.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
+    /// Reads a metadata record other than Raft's own, such as the node's identity. This reads the file,
+    /// so it does not see a change that is only queued.
     pub(crate) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
         let file = &self.queue().file;
         file.meta(name)
@@ -377,11 +385,8 @@ impl Log {
         self.set_meta_unless(name, value, || false).map(drop)
     }
 
-    /// As [`Self::set_meta`], but returns false instead of waiting for a full disk. The record is
-    /// then set once there is space.
-    ///
-    /// # Errors
-    /// As [`Self::set_meta`].
+    /// Like [`Self::set_meta`], but returns false instead of waiting on a full disk. The record stays
+    /// queued, and is set once there is space.
     pub(crate) fn set_meta_if_space(&self, name: &str, value: &[u8]) -> Result<bool, LogError> {
         self.set_meta_unless(name, value, || self.stalled().is_some())
     }
@@ -430,7 +435,7 @@ impl Log {
         self.queue().state().closing
     }
 
-    /// How many syncs have begun.
+    /// How many syncs of the log's file and its WAL have begun.
     pub(crate) fn syncs(&self) -> u64 {
         self.queue().file.syncs.load(Ordering::Relaxed)
     }
@@ -447,8 +452,9 @@ impl Log {
         self.queue().state().recent.index_for_last(bytes)
     }
 
-    /// Makes [`Self::index_for_last`] right for the entries that the file had when it was opened. Until
-    /// then, they count as equally large. This reads all of them, so opening does not wait for it.
+    /// Measures the entries that the file had when it was opened, to make [`Self::index_for_last`]
+    /// accurate. Until then, those entries are assumed to have equal sizes. Measuring reads them all,
+    /// which is why opening does not do it.
     pub(crate) fn measure_entries(&self) -> Result<(), LogError> {
         const READ_BYTES: u64 = 1 << 20;
         let mut measured = EntrySizes::new(0..0, 0);
@@ -471,7 +477,7 @@ impl Log {
             drop(state);
             let (first, entries) = self.read_encoded(measured.next()..u64::MAX, READ_BYTES)?;
             if first > measured.next() {
-                // A purge has overtaken the measuring.
+                // A concurrent purge has removed the entries that were to be measured next.
                 measured.purge(first);
             }
             for entry in entries {
@@ -514,7 +520,8 @@ impl OpenLog {
             WriterMode::Thread(thread) => {
                 let thread = thread.lock().take();
                 match thread {
-                    // A `done` may drop the last handle: the writer cannot join itself.
+                    // A `done` callback may drop the last handle on the writer's own thread, which cannot
+                    // join itself.
                     Some(thread) if thread.thread().id() != std::thread::current().id() => {
                         thread.join().unwrap_or(Err(LogError::Closed))
                     }

@@ -44,6 +44,7 @@ pub(super) enum LogChange {
     Meta { name: String, value: Vec<u8> },
 }
 
+/// A queued change, and the callback that gets its result.
 pub(super) struct Operation {
     pub(super) change: LogChange,
     pub(super) done: Done,
@@ -69,7 +70,8 @@ pub(super) struct QueuedLog {
     /// When `committed` was last saved in the file; `None` if not since the log was opened.
     committed_at: Option<Instant>,
     queue: VecDeque<Operation>,
-    /// How many operations were queued so far.
+    /// How many operations were queued so far. Operations are numbered from 1, so this is also the number
+    /// of the newest one.
     count: u64,
     pub(super) flusher_state: FlusherState,
     pub(super) closing: bool,
@@ -77,7 +79,7 @@ pub(super) struct QueuedLog {
     pub(super) failed: Option<LogError>,
 }
 
-/// What the flusher does.
+/// Whether the flusher is running a job.
 pub(super) enum FlusherState {
     Idle,
     Busy,
@@ -88,7 +90,7 @@ pub(super) enum FlusherState {
 /// How the flusher's job ended.
 pub(super) enum JobResult {
     WalCreated(io::Result<Wal>),
-    /// A flush has ended. If it completed a purge, it returns the last purged entry.
+    /// A flush has ended. If the flush completed a purge, holds the last purged entry.
     Flushed(Result<Option<LogId>, LogError>),
 }
 
@@ -229,8 +231,9 @@ impl QueuedLog {
         self.committed != self.committed_flushed
     }
 
-    /// Records that the file holds the first `count` operations. `committed` is the committed
-    /// position that was saved with them, or `None` if it was not saved.
+    /// Records that the file holds the first `count` operations, so that their entries may be evicted
+    /// from memory. `committed` is the committed position that was saved with them; the outer `None`
+    /// means that no position was saved.
     pub(super) fn mark_flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
         assert_invariant(
             count <= self.count - self.queue.len() as u64,
@@ -279,20 +282,20 @@ impl QueuedLog {
     }
 }
 
-/// What the changes of one group do together.
+/// The combined effect of a group's changes, which decides whether the group can go into the WAL.
 pub(super) enum Combined<'a> {
     Nothing,
-    /// They only append these `entries`, of which the first has the index `first`.
+    /// The changes only append these `entries`, the first of which has the index `first`.
     Appends {
         first: u64,
         entries: Vec<&'a Encoded>,
     },
-    /// One of them is not an append.
+    /// At least one change is not an append.
     Mixed,
 }
 
 impl LogChange {
-    /// What `changes` do together. Only appends can go to the write-ahead log.
+    /// Combines the `changes` of a group. Only appends can go into the WAL.
     pub(super) fn combined(changes: &[Self]) -> Combined<'_> {
         let mut combined = Combined::Nothing;
         for change in changes {

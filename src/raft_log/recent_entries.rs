@@ -241,7 +241,7 @@ impl RecentEntries {
         self.sizes.is_assumed
     }
 
-    /// Replaces the sizes by `measured`, which must cover all entries that are not in memory.
+    /// Replaces the estimated sizes with `measured`, which must cover all entries that are not in memory.
     pub(super) fn set_sizes(&mut self, mut measured: EntrySizes) {
         for (entry, index) in self.entries.iter().zip(self.first_in_memory..) {
             if index == measured.next() {

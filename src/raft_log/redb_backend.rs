@@ -1,5 +1,6 @@
-//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), syncs
-//! are counted, and no header is written that a start would take for a corrupt one.
+//! The I/O layer between redb and the log's file. It retries a write that finds the disk full
+//! (`enospc_retry`), counts syncs, and skips a header write that would look like corruption after a
+//! crash.
 
 use std::io;
 use std::sync::Arc;
@@ -55,9 +56,10 @@ impl StorageBackend for Backend {
     forward_close_and_locks!();
 }
 
-/// Whether `data` is the header of the first phase of a two-phase commit that follows another one. It has
-/// the new commit beside a flag that still names the old one, just as if a bit of that flag had flipped.
-/// The commit does not count before the second phase, which writes the whole header again.
+/// Whether `data` is the header that redb writes in the first phase of a two-phase commit, when the
+/// previous commit had two phases too. That header holds the new commit, but its flag still selects the
+/// old commit, exactly as if a bit of the flag had flipped. Skipping the write is safe: the commit does
+/// not count until the second phase, which writes the whole header again.
 fn hides_newer_commit(data: &[u8]) -> bool {
     let header = data
         .first_chunk()

@@ -1,9 +1,10 @@
-//! Checks all of the log's file as the disk has it, while the log is in use.
+//! Checks the log's whole file while the log is in use, reading from the disk and not from the page
+//! cache.
 
 use super::{Log, LogError, error};
 use crate::fs::durable;
 
-/// Bytes of entries that are read at once. redb reuses no page during a read, so each is short.
+/// Bytes of entries in one read. Reads are kept short, because redb cannot reuse freed pages during one.
 const READ_BYTES: u64 = 1 << 20;
 
 impl Log {
@@ -19,7 +20,8 @@ impl Log {
         first: u64,
         stopped: &dyn Fn() -> bool,
     ) -> Result<(), LogError> {
-        // The node seldom reads this file, so it loses little with the cached pages.
+        // Drop the cached pages, so that the check reads the disk. That costs little, because the node
+        // seldom reads this file.
         durable::drop_page_cache(self.path());
         let checked = self.check_entries(first, stopped);
         durable::drop_page_cache(self.path());
@@ -32,7 +34,8 @@ impl Log {
         loop {
             let state = self.queue().state();
             next = next.max(state.recent.begin);
-            // A later entry may be only in the WAL so far.
+            // An entry from `first_in_memory` on may be only in the WAL, so the file need not have it
+            // yet.
             let is_in_file = next < state.recent.first_in_memory;
             let truncations = state.recent.truncations;
             drop(state);
@@ -56,18 +59,18 @@ impl Log {
         }
     }
 
-    /// Gives up the entries up to `index`, because some of them are corrupt. The next purge that covers
-    /// them does not read them.
+    /// Marks the entries up to `index` as unusable, because some of them are corrupt. The next purge that
+    /// covers them copies the rest of the file, and so does not read them.
     pub(crate) fn mark_corrupt_up_to(&self, index: u64) {
         *self.queue().file.corrupt_up_to.lock() = Some(index);
     }
 
-    /// The last entry that was given up, until it is gone from the file.
+    /// The last index that was marked as unusable, until a purge has covered it.
     pub(crate) fn corrupt_up_to(&self) -> Option<u64> {
         *self.queue().file.corrupt_up_to.lock()
     }
 
-    /// The last entry that is purged or given up.
+    /// The last index that is purged or marked as unusable.
     pub(crate) fn last_lost(&self) -> Option<u64> {
         let corrupt = self.corrupt_up_to();
         corrupt.max(self.bounds().last_purged.map(|id| id.index))

@@ -67,11 +67,12 @@ const PAGE: usize = 4096;
 const MAX_RECORD_BYTES: usize = 256 << 10;
 /// A start reads at most this much of a WAL. A real WAL is shorter.
 const MAX_WAL_BYTES: u64 = 128 << 20;
-/// A new WAL is filled with these zeros, a page at a time. The kernel caches a file in units (folios)
-/// as large as the first write, and goes through a whole unit for each later write and sync.
+/// A new WAL is filled with these zeros, one page at a time. The kernel caches a file in units (folios)
+/// as large as the write that first filled them, and processes a whole unit for each later write and
+/// sync. So larger writes here would slow down every append.
 static ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// What the log's file says about its WAL.
+/// The record in the log's file that identifies its WAL, and says where a replay of the WAL begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     /// A random number, drawn when the WAL was made. Records with another id belong to another WAL.
@@ -129,8 +130,8 @@ pub(super) struct Wal {
 }
 
 impl Wal {
-    /// Makes an empty, durable WAL for the log at `log`, with all of its blocks allocated. It is
-    /// used once its mark is in the log's file.
+    /// Creates an empty, durable WAL for the log at `log`, with all of its blocks allocated. The WAL may
+    /// be used only once its mark is in the log's file.
     pub(super) fn create(log: &Path, disk: &dyn Disk, syncs: Arc<AtomicU64>) -> io::Result<Self> {
         let path = names::raft_log_wal(log);
         let segment = disk.segment();

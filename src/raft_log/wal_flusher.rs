@@ -75,7 +75,7 @@ impl FlushBatch {
         });
         let mut purged = written.map_err(|error| LogError::of("write to", &file.path, error))?;
         if let Some(upto) = purge_by_copy {
-            // Without a copy, the next flushes purge as usual.
+            // If the copy cannot be made, later flushes purge in steps, as usual.
             purged = file.replace_with_entries_after(upto)?.then_some(upto);
             file.corrupt_up_to
                 .lock()

@@ -11,7 +11,8 @@ use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 pub(crate) struct Effect {
     /// The response for the client.
     pub outcome: Outcome,
-    /// The positions, among the keys to remove, of those that were not removed; ascending.
+    /// Which of the request's keys to delete or expire were not removed, because they did not exist or
+    /// were written again before they expired. Holds positions in that list of keys, in ascending order.
     pub(crate) not_removed: Vec<usize>,
 }
 
@@ -53,7 +54,8 @@ pub(super) trait Rows {
     fn remove_record(&mut self, index: u64) -> Result<(), Self::Error>;
 }
 
-/// Applies entries in their order, and returns one outcome for each. For rows without a checksum.
+/// Applies entries in their order, and returns the effect of each. Does not update the row checksum: a
+/// backend with a file calls this through `running_checksum::commit`.
 pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Effect>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }.into()),

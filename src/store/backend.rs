@@ -1,5 +1,5 @@
-//! What a backend has to provide. [`StateMachine`](super::StateMachine) calls it, and documents the
-//! methods that have the same name in both.
+//! The traits that a backend implements. [`StateMachine`](super::StateMachine) delegates to them. A
+//! method without a comment here is documented at the `StateMachine` method of the same name.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::rows::metadata::Metadata;
 pub(super) type FullScan<'a> =
     &'a mut dyn FnMut(&dyn ReadView) -> Result<StateDigests, StorageError>;
 
-/// SQLite, redb or memory.
+/// What every backend provides: SQLite, redb and memory.
 pub(super) trait StorageBackend: Send + Sync {
     fn kind(&self) -> Backend;
     fn applied(&self) -> Applied;
@@ -39,30 +39,31 @@ pub(super) trait StorageBackend: Send + Sync {
     fn with_view(&self, work: FullScan<'_>) -> Result<StateDigests, StorageError>;
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
-    /// `None` if the data is in memory.
+    /// The operations on the backend's file; `None` for the memory backend.
     fn file(&self) -> Option<&dyn BackendFile>;
-    /// True once the backend is being closed.
+    /// A flag that is set when the backend begins to close. Long operations watch it, and end early.
     fn closing(&self) -> &Arc<AtomicBool>;
     fn close(&self) -> Result<(), StorageError>;
 }
 
-/// The file of a backend.
+/// The operations of a backend that keeps its data in a file: SQLite and redb.
 pub(super) trait BackendFile {
     fn path(&self) -> &Path;
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
-    /// Without the ttls.
+    /// Reads the metadata records. The TTLs in the result are left empty.
     fn metadata(&self) -> Result<Metadata, StorageError>;
     fn has_page_checksums(&self) -> Option<bool>;
-    /// See [`correct`](super::running_checksum::correct).
+    /// Corrects the stored row checksum: see [`correct`](super::running_checksum::correct).
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError>;
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError>;
     fn sizes(&self) -> Sizes;
     fn reclaimable(&self) -> Option<u64>;
     fn page_gauge(&self) -> PageGauge;
+    /// The operations on the write-ahead log; `None` for redb, which has none.
     fn wal(&self) -> Option<&dyn BackendWal>;
 }
 
-/// The write-ahead log of a backend.
+/// The operations of a backend that has a write-ahead log, which only SQLite has.
 pub(super) trait BackendWal {
     fn finish_apply(&self);
     fn require_own_content(&self) -> Result<(), StorageError>;
@@ -71,19 +72,22 @@ pub(super) trait BackendWal {
     fn checkpoint_if_due(&self) -> Result<(), StorageError>;
 }
 
-/// All data at one moment.
+/// A read transaction over all data: every method sees the same commit.
 pub(super) trait ReadView {
-    /// With the ttls.
+    /// Reads the metadata records and the TTLs.
     fn metadata(&self) -> Result<Metadata, StorageError>;
-    /// See [`drop_stale`](crate::fs::page_cache::drop_stale).
+    /// Drops the parts of the file from the page cache that differ from the disk, and returns whether
+    /// there were any: see [`drop_stale`](crate::fs::page_cache::drop_stale).
     fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool;
-    /// How often [`check_structure`](Self::check_structure) and [`scan`](Self::scan) together pass
-    /// a pair.
+    /// The total for a scrub's progress: the number of pairs, times how often
+    /// [`check_structure`](Self::check_structure) and [`scan`](Self::scan) together visit each pair.
     fn steps(&self) -> Result<u64, StorageError>;
-    /// Checks what a scan does not read. Calls `step` for each pair, and ends if that returns true.
+    /// Checks the parts of the file that a scan does not read. Calls `step` on each visit of a pair, and
+    /// ends early if `step` returns true.
     fn check_structure(&self, step: &dyn Fn() -> bool) -> Result<(), StorageError>;
-    /// Corrects the checksums of the pages that were read. Call it only if the rows are intact or accepted.
+    /// Corrects the wrong page checksums that this view has met. Call it only if the rows are intact, or
+    /// an operator has accepted them.
     fn renew_page_checksums(&self, metadata: &Metadata) -> Result<(), StorageError>;
-    /// Passes all pairs in key order, then all idempotent writes.
+    /// Passes all pairs to `digesting` in key order, then all idempotent writes.
     fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError>;
 }

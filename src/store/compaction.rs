@@ -17,8 +17,8 @@ use crate::model::raft_metadata::LogId;
 
 /// Bytes of entries in one transaction of the copy.
 const BATCH_BYTES: u64 = 4 << 20;
-/// Step 2 ends once a round had no more than this to apply. Step 3 has about as much, and takes
-/// some milliseconds for it.
+/// Step 2 ends once a round had no more than this many bytes to apply. About as much is then left for
+/// step 3, which blocks writes for some milliseconds.
 const SHORT_ROUND_BYTES: usize = 256 << 10;
 /// Step 2 ends after this many rounds in any case: clients may write as fast as the copy applies.
 const MAX_ROUNDS: usize = 8;
@@ -26,20 +26,22 @@ const MAX_ROUNDS: usize = 8;
 /// The metadata records that change with a batch of entries.
 pub(crate) type ChangedRecords = [(&'static str, Vec<u8>)];
 
-/// Reads the entries in a range from the Raft log, up to about so many bytes; or says why not.
+/// Reads a range of entries from the Raft log, up to about the given number of bytes. The error is the
+/// reason, as text for a message.
 pub(crate) type ReadLog<'a> = &'a dyn Fn(Range<u64>, u64) -> Result<Vec<Entry>, String>;
 
-/// A copy of the state machine that follows the Raft log.
+/// Brings a copy of the state machine up to date by replaying entries from the Raft log.
 pub(crate) struct Replayer<'a> {
     /// What the copy has applied.
     pub(crate) applied: Applied,
-    /// The caller keeps it from being purged.
+    /// Reads the Raft log. The caller must keep the log from being purged meanwhile.
     pub(crate) log: ReadLog<'a>,
     pub(crate) stop: &'a AtomicBool,
 }
 
 impl Replayer<'_> {
-    /// Step 2. `round` catches up with the state machine, and returns the bytes that this took.
+    /// Step 2: repeats `round` until the copy is nearly up to date. Each `round` catches up with the
+    /// state machine, and returns how many bytes it has applied.
     pub(super) fn approach(
         &mut self,
         mut round: impl FnMut(&mut Self) -> Result<usize, StorageError>,
@@ -52,7 +54,8 @@ impl Replayer<'_> {
         Ok(())
     }
 
-    /// Passes the entries up to `last` to `apply`. Returns the bytes of their keys and values.
+    /// Passes the entries that the copy lacks, up to `last`, to `apply` in batches. Returns the bytes of
+    /// their keys and values.
     pub(crate) fn catch_up(
         &mut self,
         last: Option<LogId>,

@@ -1,4 +1,4 @@
-//! Digests and the checksum of what a state machine holds, computed row by row.
+//! Computes the digests and the row checksum of a state machine, in one pass over its rows.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
@@ -11,21 +11,24 @@ use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::sink::StopScan;
 
-/// How a node runs a [scrub](super::StateMachine::scrub).
+/// The options of a [scrub](super::StateMachine::scrub).
 #[non_exhaustive]
 pub struct Scrub<'a> {
     pub(crate) stop: &'a AtomicBool,
+    /// Called once the view is taken. Entries that are applied later do not change the digests.
     pub(crate) on_view_taken: &'a mut dyn FnMut(),
-    /// Receive the steps that are done, and the number of all.
+    /// The scrub's progress: it stores the completed steps in the first element, and the total in the
+    /// second.
     pub(crate) steps: &'a [AtomicU64; 2],
-    /// Whether rows that do not match the checksum get a new one. The structure must still be intact.
+    /// Whether to accept rows that do not match the row checksum, and store a new row checksum for them.
+    /// The file's structure must still be intact.
     pub(crate) accept: bool,
 }
 
 /// Digests the rows of one consistent view of a state machine: all pairs in key order, and all
 /// idempotent writes in the order of the log.
 pub(super) struct Digesting<'a> {
-    /// Called for each row. The scan ends if it returns true.
+    /// Called for each row. The scan ends if this function returns true.
     pub(super) step: &'a dyn Fn() -> bool,
     batch: RowBatch,
     pairs: Digester,
@@ -62,7 +65,7 @@ impl<'a> Digesting<'a> {
         StopScan::when((self.step)())
     }
 
-    /// The digests, and the sum of the rows that were added.
+    /// The digests, and the pairs' and idempotent writes' share of the row checksum.
     pub(super) fn finish(mut self, metadata: &Metadata) -> (StateDigests, RowSum) {
         self.pairs.batch(&self.batch);
         let digests = StateDigests {
@@ -75,8 +78,8 @@ impl<'a> Digesting<'a> {
     }
 }
 
-/// The digests of a file that no node has open, and whether it has a running checksum. Fails if its rows
-/// do not match that. Calls `on_pair` for each pair.
+/// Computes the digests of a file that no node has open. Also returns whether the file has a row
+/// checksum, and fails if the rows do not match that checksum. Calls `on_pair` for each pair.
 pub(crate) fn digest_file(
     source: &Source,
     metadata: &Metadata,

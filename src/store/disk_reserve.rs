@@ -1,15 +1,16 @@
-//! The owner of disk space: decides whether a write may enter the Raft log, and how large the
-//! node's files may grow.
+//! Accounts for disk space: decides whether a write may enter the Raft log, and how large the node's
+//! files may grow.
 //!
-//! An entry in the log has to be applied, and the node must still be able to checkpoint, stop and
-//! start. All sizes derive from one `unit` of the volume:
+//! Once an entry is in the log, it has to be applied, and the node must still be able to checkpoint, stop
+//! and start. So space is kept in reserve. All amounts derive from the volume's *unit*, which is 4 to 32
+//! MiB, depending on the size of the volume (`fs::reserve::unit`).
 //!
 //! - *The reserve* is one unit, plus what the node's files can still grow by without new data (see
 //!   `Measurement::of`). With less free space the disk is full: writes that add data are refused.
-//! - Deletes go on in the reserve. Only a quarter of a unit is kept from them, for a stop and a
+//! - Deletes may use the reserve, except for the *floor*: a quarter of a unit, kept for a stop and a
 //!   start.
-//! - Every write *claims* the most that it can take, until a measurement has seen its
-//!   effect. So neither a burst nor a large value passes between two measurements.
+//! - Every write *claims* the most space that it can take, until a measurement includes its effect. So
+//!   neither a burst of writes nor a large value can fill the disk between two measurements.
 //!
 //! A query for free space blocks if the file system hangs. So a background thread repeats the
 //! measurement, and the checks before a write use its last result.
@@ -30,7 +31,7 @@ use crate::model::entry::{Change, Entry, Payload, Request};
 use crate::os::threads::{self, NoThread};
 use crate::sqlite::PAGE_BYTES;
 
-/// What is free for a stop and a start, on the smallest volume.
+/// The space that is kept for a stop and a start, on the smallest volume.
 pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,7 +65,7 @@ pub struct Free {
     pub(crate) size: u64,
 }
 
-/// The pages of a state machine as of its last commit, in bytes.
+/// How a state machine uses its pages, as of its last commit. All fields are in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pages {
     /// All pages. A checkpoint makes the file this long.
@@ -73,19 +74,19 @@ pub(crate) struct Pages {
     pub(super) unused: u64,
     /// The pages in the write-ahead log.
     pub(super) in_wal: u64,
-    /// Set for redb, which writes each changed page to a new place in its file: the pages that the
-    /// latest deletes have added to the file, and that the next ones reuse.
+    /// Set only for redb, which writes each changed page to a new place in its file: by how much the
+    /// deletes since the last other write have grown the file. Later deletes reuse those pages.
     pub(super) spare: Option<u64>,
 }
 
 /// Reads the current [`Pages`], without access to the disk.
 pub(crate) type PageGauge = Box<dyn Fn() -> Pages + Send>;
 
-/// The space that a write may take.
+/// The most disk space that a write can take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SpaceRequest {
     pub(crate) bytes: u64,
-    /// Whether it sets a key.
+    /// Whether the write sets a key. A write that only deletes may use the reserve.
     pub(crate) adds: bool,
 }
 
@@ -99,8 +100,9 @@ impl SpaceRequest {
 
     pub(crate) fn of(request: &Request) -> Self {
         let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
-        // The bytes go into the Raft log, whose pages may be twice as large, and twice into the
-        // state machine. Each key changes a page of the table and a page of the index.
+        // The request's bytes count four times: twice for the Raft log, whose pages may be twice as large
+        // as the entry, and twice for the state machine. Each key also changes a page of the table and a
+        // page of the index.
         let pages = 2 * (set + deleted) as u64;
         Self {
             bytes: 4 * request.bytes() as u64 + pages * u64::from(PAGE_BYTES),
@@ -115,7 +117,8 @@ pub(crate) fn key_count(request: &Request) -> usize {
     set + deleted
 }
 
-/// How many keys a change sets, and how many it deletes.
+/// How many keys a change sets, and how many it deletes. `of_wrapped` counts the keys of the change
+/// inside an idempotent request.
 fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) -> (usize, usize) {
     match change {
         Change::Set { .. } | Change::CompareAndSet { .. } => (1, 0),
@@ -132,19 +135,19 @@ fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) ->
 /// Why a write gets no space now.
 #[derive(Debug)]
 pub(crate) enum SpaceShortage {
-    /// It will not fit until an operator acts.
+    /// The write will not fit until an operator frees space.
     Full(NoSpace),
-    /// It fits once the writes under way are measured.
+    /// Other writes have claimed the space. The write may fit once they are applied and measured.
     Claimed(NoSpace),
-    /// It fits once SQLite's write-ahead log is empty.
+    /// The write fits once a checkpoint has emptied SQLite's write-ahead log.
     InWal(NoSpace),
 }
 
-/// The space of writes that are under way. Drop it once they are applied.
+/// Space that is reserved for writes in progress. Drop the claim once the writes are applied.
 pub(crate) struct Claim<'a> {
     space: &'a SpaceAccount,
     bytes: u64,
-    /// How many of the writes it is for, from the first on.
+    /// How many of the requested writes the claim covers, counted from the first.
     pub(crate) writes: usize,
 }
 
@@ -160,7 +163,7 @@ impl Drop for Claim<'_> {
 #[derive(Clone, Copy, Debug)]
 struct Measurement {
     space: Free,
-    /// What new writes can take without keeping the node from a checkpoint, a stop or a start.
+    /// The bytes that new writes can take while the node can still checkpoint, stop and start.
     room: u64,
     in_wal: u64,
     /// The disk usage of the Raft log's file.
@@ -183,12 +186,13 @@ impl Measurement {
         Some(Self::of(free, size, files, pages))
     }
 
-    /// The files can still grow by this much:
+    /// Computes the reserve and the room for new writes. Without new data, the files can still grow:
     ///
-    /// - SQLite's write-ahead log, up to the unit at which a checkpoint begins. In its place redb
-    ///   needs new pages for two batches of deletes, before it reuses those of the first.
-    /// - The state machine, by what that checkpoint adds, less the pages that it can reuse.
-    /// - The Raft log, by the content of its own write-ahead log.
+    /// - SQLite's write-ahead log grows up to one unit, at which a checkpoint begins. redb has no such
+    ///   log, but needs new pages for two batches of deletes before it reuses the pages of the first
+    ///   batch.
+    /// - The database grows by what that checkpoint adds, less the pages that it can reuse.
+    /// - The Raft log grows by the content of its own write-ahead log.
     fn of(free: u64, size: u64, files: Files, pages: Pages) -> Self {
         let unit = unit(size);
         let pending = pages.all.saturating_sub(files.database);
@@ -216,7 +220,8 @@ impl Measurement {
         self.space.free < self.space.reserved
     }
 
-    /// What a write must leave of the room: one that adds data leaves a unit for deletes.
+    /// How much of `room` a write must leave unused. A write that `adds` data leaves one unit for
+    /// deletes.
     fn left_by(&self, adds: bool) -> u64 {
         u64::from(adds) * unit(self.space.size)
     }
@@ -231,18 +236,19 @@ struct Files {
     log_wal: u64,
 }
 
+/// The latest measurement, and the claimed bytes that it does not include yet.
 #[derive(Debug, Default)]
 struct Ledger {
     /// `None` if the file system cannot be queried or does not know its size. Every write is then
-    /// allowed: if the file system is broken, it fails with a more precise error.
+    /// allowed: on a broken file system, the write itself fails with a more precise error.
     latest: Option<Measurement>,
-    /// The claims of the writes that are under way.
+    /// The bytes claimed by writes in progress.
     claimed: u64,
-    /// The claims that have ended since the latest measurement began.
+    /// The bytes claimed by writes that have finished since the latest measurement began.
     unmeasured: u64,
 }
 
-/// The space of a data directory's file system, as it was a moment ago.
+/// Tracks the free space of a data directory's file system, and the claims of writes on that space.
 #[derive(Debug)]
 pub(crate) struct SpaceAccount {
     dir: DataDir,
@@ -250,11 +256,8 @@ pub(crate) struct SpaceAccount {
 }
 
 impl SpaceAccount {
-    /// Checks `dir` now, and then ten times a second until the returned value is dropped. `pages` are
-    /// those of the state machine.
-    ///
-    /// # Errors
-    /// When the thread cannot be started.
+    /// Measures the free space of `dir` at once, and then on a thread ten times a second, until the
+    /// returned value is dropped. `pages` reports the state machine's pages.
     pub(crate) fn watch_with(dir: &Path, pages: PageGauge) -> Result<Arc<Self>, NoThread> {
         let space = Arc::new(Self {
             dir: DataDir::new(dir),
@@ -307,7 +310,8 @@ impl SpaceAccount {
         }
     }
 
-    /// Claims space for as many of the writes as fit, from the first on. Fails if that is none.
+    /// Claims space for as many of the writes as fit, in their order. Fails if the first write does not
+    /// fit.
     pub(crate) fn claim(
         &self,
         space_requests: &[SpaceRequest],
@@ -352,8 +356,9 @@ impl SpaceAccount {
         })
     }
 
-    /// Whether a follower may take these writes beside those that are still `unapplied`. The leader has
-    /// accepted them, so their size alone must not keep them out for ever.
+    /// Whether a follower may accept these replicated writes, given the `unapplied` bytes that it has
+    /// accepted before. The size of the new writes is not counted: the leader has already accepted them,
+    /// so a large write must not be refused forever.
     pub(crate) fn admits_replicated(
         &self,
         space_requests: &[SpaceRequest],
@@ -369,19 +374,20 @@ impl SpaceAccount {
             .is_none_or(|now| taken + now.left_by(adds) < now.room)
     }
 
-    /// For writes that a follower has applied.
+    /// Counts the `bytes` of writes that a follower has applied as used, until a measurement includes
+    /// them.
     pub(crate) fn count_until_measured(&self, bytes: u64) {
         self.ledger.lock().unmeasured += bytes;
     }
 
-    /// The most that the Raft log should keep: a quarter of the free space. Its file seldom
-    /// shrinks, so a quarter of that file stays in any case.
+    /// The most bytes of entries that the Raft log should keep: a quarter of the free space, or a quarter
+    /// of the log's file if that is more. The file seldom shrinks, so keeping less would free nothing.
     pub(crate) fn most_for_log(&self) -> u64 {
         let latest = self.ledger.lock().latest;
         latest.map_or(u64::MAX, |now| now.space.free.max(now.log) / 4)
     }
 
-    /// The directory.
+    /// The data directory.
     #[must_use]
     pub(crate) fn dir(&self) -> &Path {
         self.dir.path()
@@ -403,14 +409,14 @@ impl SpaceAccount {
     }
 }
 
-/// What a stop and a start need, with a margin.
+/// The space that a stop and a start need on a volume of `size` bytes, with a margin.
 fn floor(size: u64) -> u64 {
     unit(size) / 4
 }
 
-/// The length at which SQLite's write-ahead log in `dir` is checkpointed. On a large volume, it is
-/// long enough that a page that is written again and again is copied once, and short enough to be
-/// read quickly after a crash.
+/// The length at which SQLite's write-ahead log in `dir` is checkpointed. On a large volume, the log is
+/// long enough that a frequently written page is copied once for many writes, and short enough to be read
+/// quickly after a crash.
 pub(super) fn checkpoint_threshold(dir: &Path) -> u64 {
     unit(volume(dir).map_or(u64::MAX, |(_, size)| size))
 }

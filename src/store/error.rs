@@ -51,7 +51,7 @@ pub enum StorageError {
     Pinned {
         /// The database.
         path: PathBuf,
-        /// The user of the database, as far as this process can find out.
+        /// Who is using the database, as far as this process can find out.
         holder: String,
     },
     /// The database cannot be replaced, because another process has it open.
@@ -85,7 +85,7 @@ pub enum StorageError {
     /// redb fails.
     #[error("cannot {operation} {}", path.display())]
     Redb {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
         /// The database.
         path: PathBuf,
@@ -135,7 +135,7 @@ pub enum StorageError {
          removes the addition"
     )]
     ForeignSnapshot {
-        /// What it holds besides a state machine.
+        /// What the snapshot holds besides a state machine.
         found: String,
     },
     /// A snapshot cannot be written.
@@ -162,13 +162,13 @@ pub enum StorageError {
         /// Bytes free.
         free: u64,
     },
-    /// A copy cannot get the writes that came while it was made.
+    /// A copy cannot catch up with the writes that were applied while it was made. Holds the reason.
     #[error("the copy cannot catch up, and is not used, because {0}; try again")]
     Behind(String),
     /// The operation must wait for the switch of a live migration.
     #[error("this must wait until the node's live migration is done (aspenctl wait-migration)")]
     Migrating,
-    /// The copy of a live migration has answered a write in another way than the node did.
+    /// The copy of a live migration got a different result for a write than the client did.
     #[error(
         "the copy gives other results for the recent writes than clients got; check the machine's \
          disk and memory. A retry continues with the verified copy and the Raft log"
@@ -266,7 +266,7 @@ impl StorageError {
         }
     }
 
-    /// The exit code that fits.
+    /// The exit code of a process that ends with this error.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {

@@ -1,4 +1,5 @@
-//! What an error of a backend means for the node. SQLite and redb share these rules.
+//! Classifies the errors of a backend: corruption, a disk error that may be transient, or a full disk.
+//! SQLite and redb share these rules.
 
 use nix::libc;
 use rusqlite::ffi;
@@ -13,14 +14,14 @@ use crate::rows::write_error::TargetError;
 use crate::sqlite::read::SqliteError;
 use crate::sqlite::{self, OpenError};
 
-/// The meaning of an error, with its cause.
+/// What an error says about the file or its disk. The strings describe the cause, for messages.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The file does not hold what the node has written.
     Corruption(String),
-    /// The disk has failed an access, and the next one may succeed.
+    /// The disk has failed an access. The error may be transient.
     MayPass(String),
-    /// The same operation succeeds once there is space.
+    /// The disk is full. The same operation succeeds once there is space.
     Full,
 }
 
@@ -39,7 +40,8 @@ impl StorageError {
         }
     }
 
-    /// Whether a copy has failed its verification. That says nothing about the node's own file.
+    /// Whether a new copy has failed its verification. Such a failure does not show that the node's own
+    /// file is corrupt.
     pub(crate) fn is_refused_copy(&self) -> bool {
         matches!(self, Self::Copy(error) if error.exit() == Exit::Data)
     }
@@ -48,8 +50,9 @@ impl StorageError {
         matches!(self.fault(), Some(Fault::Corruption(_)))
     }
 
-    /// `None` for what is no fault of the file or its disk, such as a lock or a stop. The source of a
-    /// live migration has its own remedy, and is left out, too.
+    /// Classifies this error. Returns `None` if neither the file nor its disk is at fault, as with a lock
+    /// or a stop request. Corruption in the source of a live migration is `None` too, because it has its
+    /// own remedy.
     pub(crate) fn fault(&self) -> Option<Fault> {
         if self.io().is_some_and(durable::is_full) {
             return Some(Fault::Full);
@@ -101,7 +104,7 @@ fn of_redb(error: &redb::Error) -> Option<Fault> {
     let cause = error.to_string();
     match error {
         redb::Error::Io(io) if io.raw_os_error() == Some(libc::EIO) => Some(Fault::MayPass(cause)),
-        // Another thread has met the error itself. The backend opens the file again.
+        // Another thread got the original I/O error. The backend reopens the file.
         redb::Error::PreviousIo => Some(Fault::MayPass(cause)),
         redb::Error::Corrupted(_) | redb::Error::Io(_) => {
             (open::exit(error) == Exit::Data).then_some(Fault::Corruption(cause))

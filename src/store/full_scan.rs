@@ -11,7 +11,8 @@ use crate::model::checksum::{Coverage, RowSum};
 use crate::os::throttle;
 use crate::rows::metadata::Metadata;
 
-/// The throttle may rest after this many rows. So many small rows take less than a millisecond.
+/// A scrub lets the throttle pause it once every so many rows. That many small rows take less than a
+/// millisecond.
 const STEPS_PER_REST: u64 = 64;
 
 /// See [`StateMachine::digest`](super::StateMachine::digest).
@@ -25,7 +26,7 @@ pub(super) fn digest(
         on_view_taken();
         let metadata = view.metadata()?;
         let read = read_whole(view, &metadata, &stopped);
-        // An interrupted read proves nothing.
+        // A stop request cuts the scan short, so its result or error must not be taken for corruption.
         if stopped() {
             return Err(StorageError::Closed);
         }
@@ -48,7 +49,8 @@ pub(super) fn scrub(
     let stopped =
         || scrub.stop.load(Ordering::Relaxed) || backend.closing().load(Ordering::Relaxed);
     let rest = || {
-        // A long write-ahead log slows writes until the view ends, so rests would not help them.
+        // Pauses are meant to favor writes. But once a long write-ahead log slows the writes down, they
+        // gain more if this view ends soon.
         if write_pause().is_zero() {
             throttle::rest();
         }
@@ -68,7 +70,7 @@ pub(super) fn scrub(
             view.check_structure(&step)?;
             read_whole(view, &metadata, &step)
         });
-        // An interrupted read proves nothing.
+        // A stop request cuts the scan short, so its result or error must not be taken for corruption.
         if stopped() {
             return Err(StorageError::Closed);
         }
@@ -85,13 +87,13 @@ pub(super) fn scrub(
         check(view)
     })?;
     if was_stale {
-        // That view had read its first pages from the stale cache.
+        // The first view read some pages before the stale cache was dropped, so check a fresh view too.
         backend.with_view(&mut |view| check(view))?;
     }
     Ok(digests)
 }
 
-/// The digests of `view`, and the sum of its pairs and idempotent writes.
+/// The digests of `view`, and its pairs' and idempotent writes' share of the row checksum.
 fn read_whole(
     view: &dyn ReadView,
     metadata: &Metadata,
@@ -102,8 +104,9 @@ fn read_whole(
     Ok(digesting.finish(metadata))
 }
 
-/// Compares `rows` with the checksum, unless the operator accepts them. Then renews the checksums of
-/// the pages, and makes that of the rows whole.
+/// Fails if the sum `rows` does not match the stored row checksum, unless the operator accepts the rows.
+/// Then renews wrong page checksums, and corrects the row checksum if it differs or does not cover all
+/// rows.
 fn settle_checksum(
     file: &dyn BackendFile,
     view: &dyn ReadView,

@@ -1,4 +1,4 @@
-//! A state machine that lives as long as its process.
+//! The memory backend: a state machine that lives only as long as its process.
 //!
 //! Applied entries are never durable, and [`persist`](super::StateMachine::persist) reports that. So the
 //! node never shortens the log, and applies the whole log again at each start. The exception is a
@@ -56,8 +56,8 @@ pub(super) struct Memory {
     /// The file at `snapshot`; `None` if no snapshot was ever installed.
     file: Mutex<Option<ExaminedFile>>,
     state: RwLock<MemoryState>,
-    /// A duplicate of `state.applied`, so that its readers do not wait for an apply. It is updated
-    /// a moment later.
+    /// A duplicate of `state.applied`, so that its readers do not wait for an apply. The duplicate is
+    /// updated a moment after `state`.
     applied: RwLock<Applied>,
     stop: Arc<AtomicBool>,
 }

@@ -1,20 +1,39 @@
-//! The node's storage: the Raft log ([`log`]) and the state machine behind it, which is SQLite,
-//! legacy redb, or memory; or a [`LiveEngine`], which goes from redb to SQLite while it serves.
+//! The state machine: the keys and values that result from applying the Raft log.
 //!
-//! [`open`] accepts only the result of [`migration::prepare`](crate::migration::prepare), so that
-//! data which should have been migrated cannot be opened by mistake.
+//! The rest of the node uses one type, [`StateMachine`]. Behind it is a backend: SQLite, legacy redb, or
+//! memory. What a request does is written once, and a backend only supplies rows and transactions, so all
+//! backends reach the same state from the same entries. During a live migration, the state machine serves
+//! from the redb file plus the changes since, and then switches to SQLite.
 //!
-//! Guarantees:
+//! - `state_machine`: the interface that the node calls.
+//! - `backend`: the traits that a backend implements.
+//! - `sqlite`, `redb`, `memory`: the three backends.
+//! - `live`: serves during a live migration, and switches to the SQLite copy.
+//! - `apply`: what each request does to the rows.
+//! - `query`, `pagination`: reads, and the limits on their size.
+//! - `running_checksum`: updates the row checksum in each transaction.
+//! - `digest`, `full_scan`: read all rows, for a digest or a scrub.
+//! - `snapshot_file`: builds and verifies snapshots.
+//! - `compaction`: lets a copy of the state machine catch up from the Raft log.
+//! - `disk_reserve`: decides whether the disk has space for a write.
+//! - `error`, `fault`: the errors, and which of them mean corruption or a full disk.
 //!
-//! - The log is durable before an entry counts as appended. The state machine on disk may lag
-//!   behind, but is never torn: rows and `last_applied` change in one transaction. Changes that a
-//!   crash undoes are applied again from the log.
+//! Three kinds of checksum appear here. A *page checksum* covers one page of a file. The *row checksum*
+//! is a sum over all rows in any order, so a transaction can update it. A *digest* hashes the rows in key
+//! order, and is used to compare nodes.
+//!
+//! Invariants:
+//!
+//! - [`open`] accepts only the result of [`migration::prepare`](crate::migration::prepare), so that data
+//!   which should have been migrated cannot be opened by mistake.
+//! - The state machine on disk may lag behind the Raft log, but is never torn: rows and `last_applied`
+//!   change in one transaction. Changes that a crash undoes are applied again from the log.
 //! - So the log may be purged only up to the entry that [`StateMachine::persist`] has returned.
-//! - Applying never fails because of a request's content: limits were enforced before the request
-//!   entered the log. Applying fails only because of the disk, a corrupt file or another process,
-//!   and then no part of the batch is visible.
-//! - A file has a running checksum, which changes in the same transaction. No snapshot, digest or
-//!   compaction of rows that do not match it succeeds.
+//! - Applying never fails because of a request's content: limits were enforced before the request entered
+//!   the log. Applying fails only because of the disk, a corrupt file or another process, and then no
+//!   part of the batch is visible.
+//! - A file's row checksum changes in the same transaction as its rows. If the rows do not match the row
+//!   checksum, snapshots, digests and compactions fail.
 
 pub(crate) mod disk_reserve;
 
@@ -69,7 +88,7 @@ pub struct Applied {
     pub last_applied: Option<LogId>,
     /// The last applied membership.
     pub membership: StoredMembership,
-    /// The cluster's id, once it has agreed on one.
+    /// The cluster's ID, once its members have agreed on one.
     pub cluster: Option<String>,
     /// The cluster's [feature level](crate::model::compatibility).
     pub feature_level: u32,
@@ -96,11 +115,11 @@ pub struct Range {
 pub struct StateDigests {
     /// The last applied entry; `None` before the first.
     pub last_applied: Option<LogId>,
-    /// Keys and values.
+    /// The digest of the keys and values.
     pub pairs: RowsDigest,
-    /// Idempotent writes that are remembered.
+    /// The digest of the records of idempotent writes.
     pub idempotency: RowsDigest,
-    /// The ttls; `None` if no key has one.
+    /// The digest of the TTLs; `None` if no key has a TTL.
     pub expiry: Option<RowsDigest>,
 }
 
@@ -109,7 +128,7 @@ pub struct StateDigests {
 pub struct PairPage {
     /// Keys and values.
     pub pairs: Vec<(String, String)>,
-    /// Whether there are more after the last pair.
+    /// Whether the range has more pairs after the last pair of this page.
     pub more: bool,
 }
 
@@ -166,11 +185,8 @@ fn open_backend(
     })
 }
 
-/// Removes a snapshot that is not needed, and the files that SQLite may have left beside it: SQLite
-/// would replay them into the next snapshot of this name.
-///
-/// # Errors
-/// When a file cannot be removed.
+/// Removes a snapshot that is not needed, and the journal files that SQLite may have left beside it.
+/// SQLite would otherwise replay those files into the next snapshot of the same name.
 pub(crate) fn discard_snapshot(snapshot: &Path) -> Result<(), DurableError> {
     names::with_companions(snapshot)
         .iter()

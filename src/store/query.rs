@@ -16,18 +16,20 @@ pub enum Query<'a> {
 /// What a read has found.
 #[derive(Debug, Default)]
 pub struct QueryResult {
-    /// The last entry that the view includes; 0 before the first, which changes no key.
+    /// The index of the last entry that the view includes. It is 0 if no entry was applied, which is
+    /// unambiguous because entry 0 changes no key.
     pub index: u64,
     /// The result of [`Query::Keys`].
     pub values: Vec<Option<String>>,
     /// The result of [`Query::Page`].
     pub page: PairPage,
-    /// The ttl of each value or pair.
+    /// The TTL of each value or pair, in the same order.
     pub(crate) ttls: Vec<Option<u32>>,
 }
 
 impl Query<'_> {
-    /// All arguments must be of one view.
+    /// Runs the query with a backend's functions to read values, a page and a key's expiry. These
+    /// functions and `last_applied` must all come from the same view.
     pub(super) fn run<E>(
         self,
         last_applied: Option<LogId>,

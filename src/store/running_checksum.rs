@@ -1,7 +1,8 @@
-//! Keeps a file's [checksum](crate::model::checksum) in step with its rows, for both backends.
+//! Updates a file's [row checksum](crate::model::checksum) whenever its rows change, for SQLite and redb.
 //!
-//! The hash of an old row is taken from the row as it is read. So a write over a corrupt row does
-//! not heal the sum: a condition may have been decided by that row.
+//! A write subtracts the hash of the old row, as read from the file, and adds the hash of the new row. So
+//! overwriting a corrupt row does not make the checksum match again. That is intended: the corrupt row
+//! may already have decided a conditional write.
 
 use super::apply::{Effect, Rows, apply};
 use super::compaction::ChangedRecords;
@@ -12,7 +13,7 @@ use crate::model::idempotency::IdempotencyRecord;
 use crate::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
 use crate::os::panics::assert_invariant;
 
-/// The rest of what a file has in its open transaction.
+/// What the row checksum needs from a backend's open transaction, in addition to [`Rows`].
 pub(super) trait StoredRows: Rows {
     fn metadata(&mut self, name: &str) -> Result<Option<Vec<u8>>, Self::Error>;
     fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), Self::Error>;
@@ -21,7 +22,7 @@ pub(super) trait StoredRows: Rows {
     fn corrupt(error: RecordError) -> Self::Error;
 }
 
-/// Applies entries, and sets the metadata `records` and the checksum.
+/// Applies entries, sets the metadata `records`, and updates the row checksum, in the open transaction.
 pub(super) fn commit<R: StoredRows>(
     rows: &mut R,
     entries: &[Entry],
@@ -46,15 +47,18 @@ pub(super) fn commit<R: StoredRows>(
     Ok(effects)
 }
 
-/// What makes a checksum whole.
+/// A scrub's correction, after which the stored row checksum covers all rows and matches them.
 #[derive(Clone, Copy)]
 pub(super) struct Correction {
-    /// What it lacked in some earlier view of the file.
+    /// The sum of the rows minus the stored sum, both from the scrub's view. Later writes change both
+    /// sums equally, so the difference is still right when it is added.
     pub(super) lacking: RowSum,
-    /// Whether an operator has accepted rows that the Raft log may not lead to.
+    /// Whether an operator has accepted the rows, although replaying the Raft log may not produce them.
     pub(super) is_accepted: bool,
 }
 
+/// Adds `correction` to the stored row checksum, and marks the checksum as covering all rows. If an
+/// operator has accepted the rows, also records the last applied index under `ACCEPTED_AT`.
 pub(super) fn correct<R: StoredRows>(rows: &mut R, correction: Correction) -> Result<(), R::Error> {
     let mut checksum = stored(rows)?;
     checksum.sum += correction.lacking;
@@ -76,7 +80,7 @@ fn stored<R: StoredRows>(rows: &mut R) -> Result<RowChecksum, R::Error> {
     ))
 }
 
-/// Rows whose every change goes into a sum.
+/// Wraps a backend's rows, and updates `sum` with every change to them.
 struct Summed<'a, R> {
     rows: &'a mut R,
     sum: &'a mut RowSum,

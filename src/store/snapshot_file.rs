@@ -30,8 +30,8 @@ impl From<&Metadata> for Applied {
     }
 }
 
-/// Verifies that a snapshot is an intact state machine: structure, tables, metadata, the checksum, and
-/// that every row is text. Returns what it has applied.
+/// Verifies that a snapshot is an intact state machine: its structure, tables, metadata and row checksum,
+/// and that every pair is text. Returns what the snapshot has applied.
 pub(super) fn check(from: &Path, stop: &Arc<AtomicBool>) -> Result<Applied, StorageError> {
     let mut source = open(from, stop)?;
     source.check_integrity(FileRole::StateMachine)?;
@@ -41,7 +41,7 @@ pub(super) fn check(from: &Path, stop: &Arc<AtomicBool>) -> Result<Applied, Stor
     Ok(Applied::from(&metadata))
 }
 
-/// Does `check` for a caller that cannot be stopped.
+/// Like `check`, for a caller that has no stop flag.
 pub(crate) fn verify_snapshot(from: &Path) -> Result<Applied, StorageError> {
     check(from, &Arc::default())
 }
@@ -66,8 +66,9 @@ pub(crate) fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     Ok(Applied::from(&source.metadata()?))
 }
 
-/// Makes a snapshot in the empty file `to`, and compares it with what `scan` has sent: all rows, best in
-/// key order, then all idempotent writes.
+/// Builds a snapshot in the empty file `to` from the rows that `scan` sends, and then verifies the file
+/// against those rows. `scan` must send all pairs, preferably in key order, and then all idempotent
+/// writes.
 pub(crate) fn write(
     to: &Path,
     metadata: &Metadata,

@@ -22,9 +22,10 @@ use crate::model::raft_metadata::LogId;
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.
 pub struct StateMachine {
-    /// Set from the start, or else by the switch of the live migration.
+    /// Set when the state machine is opened. During a live migration it is empty until the switch.
     pub(super) backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
-    /// Serves for as long as `backend` is not set.
+    /// The live migration, which serves while `backend` is empty. `None` if the state machine was not
+    /// opened for a live migration.
     pub(super) live: Option<LiveState>,
 }
 
@@ -57,8 +58,9 @@ impl StateMachine {
         self.file()?.wal()
     }
 
-    /// Asks the layers of a live migration, or else the backend. A read of the layers may outlast the
-    /// switch. It is still linearizable, because it began before every write that it misses.
+    /// Calls `on_layers` before the switch of a live migration, and `on_backend` otherwise. A read of the
+    /// layers may still be running after the switch. That read is linearizable, because it began before
+    /// every write that it misses.
     fn either<T>(
         &self,
         on_layers: impl FnOnce(&Layers) -> Result<T, StorageError>,
@@ -88,12 +90,13 @@ impl StateMachine {
         Ok(self.read(Query::Page(range))?.page)
     }
 
-    /// Like [`get`](Self::get) or [`scan`](Self::scan), with the position and the ttls of that view.
+    /// Like [`get`](Self::get) or [`scan`](Self::scan), but also returns the last applied index and the
+    /// TTLs, all from one view.
     pub fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.either(|layers| layers.read(query), |backend| backend.read(query))
     }
 
-    /// A page for a caller that needs only its keys. The values may be empty, and the ttls missing.
+    /// A page for a caller that needs only the keys. The values may be empty, and the TTLs missing.
     pub(crate) fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
         self.either(
             |layers| layers.read(Query::Page(range)),
@@ -101,12 +104,13 @@ impl StateMachine {
         )
     }
 
-    /// All keys with a ttl.
+    /// All keys that have a TTL.
     pub(crate) fn expiries(&self) -> Result<Expiries, StorageError> {
         self.either(Layers::expiries, |backend| backend.expiries())
     }
 
-    /// The record of the idempotency key `key`, and the records after the index `after`, in one view.
+    /// Reads three records of idempotent writes in one view: the record of the idempotency key `key`, the
+    /// oldest record after the log index `after`, and the newest record.
     pub(crate) fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
         self.either(
             |layers| layers.recall(key, after),
@@ -125,8 +129,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads
-    /// that begin afterwards see the changes. Returns the outcome of each entry, with the keys that it has changed.
+    /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads that
+    /// begin afterwards see the changes. Returns the [`Effect`] of each entry.
     ///
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
@@ -152,8 +156,8 @@ impl StateMachine {
         }
     }
 
-    /// Checks that no other program has overwritten the file. The redb and memory backends do not
-    /// implement this check.
+    /// Checks that no other program has overwritten the SQLite database, or the source of a live
+    /// migration. The redb and memory backends do not implement this check.
     ///
     /// # Errors
     /// [`StorageError::Overwritten`].
@@ -163,8 +167,9 @@ impl StateMachine {
         })
     }
 
-    /// How long to wait before the next [`apply_entries`](Self::apply_entries), so that a write-ahead log that
-    /// cannot be emptied at the moment does not grow without bound. Does not access the disk.
+    /// How long to wait before the next [`apply_entries`](Self::apply_entries). The pause limits the
+    /// growth of the write-ahead log while a snapshot or a digest pins it, and lets the copy of a live
+    /// migration catch up. Does not access the disk.
     pub(crate) fn pause(&self) -> Duration {
         match self.migrating() {
             Some(live) => live.pause(),
@@ -172,24 +177,22 @@ impl StateMachine {
         }
     }
 
-    /// Makes the entries that were applied before the call durable, and returns the last entry that
-    /// is certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to
-    /// be durable; the memory backend always does.
-    ///
-    /// # Errors
-    /// When the disk fails or is full.
+    /// Makes the entries that were applied before the call durable, and returns the last entry that is
+    /// certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to be
+    /// durable, which is always so for the memory backend and before the switch of a live migration.
     pub(crate) fn persist(&self) -> Result<Option<LogId>, StorageError> {
         self.file().map_or(Ok(None), BackendFile::persist)
     }
 
-    /// Whether applied entries are durable in the Raft log alone, whatever
-    /// [`persist`](Self::persist) does. Does not access the disk.
+    /// Whether only the Raft log keeps applied entries durable, even after [`persist`](Self::persist).
+    /// True for the memory backend, and before the switch of a live migration. Does not access the disk.
     pub(crate) fn relies_on_log(&self) -> bool {
         self.file().is_none()
     }
 
-    /// Whether a live migration has not switched yet. Until then, all that concerns the whole data
-    /// fails with [`StorageError::Migrating`]. Does not access the disk.
+    /// Whether a live migration has not switched yet. Until the switch, snapshots, digests, scrubs,
+    /// manual checkpoints and compactions fail with [`StorageError::Migrating`]. Does not access the
+    /// disk.
     pub(crate) fn is_migrating(&self) -> bool {
         self.backend.get().is_none()
     }
@@ -220,31 +223,35 @@ impl StateMachine {
         full_scan::digest(self.serving()?, stop, on_view_taken)
     }
 
-    /// Whether the file has a checksum of all its rows. If not, it needs a [`scrub`](Self::scrub).
-    /// True during a live migration, because the migration stores a checksum in its copy.
+    /// Whether the file's row checksum covers all rows. If not, the file needs a [`scrub`](Self::scrub).
+    /// True for the memory backend, and during a live migration, because the migration stores a row
+    /// checksum in its copy.
     pub(crate) fn has_checksum(&self) -> Result<bool, StorageError> {
         let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.is_none_or(|it| it.checksum().coverage == Coverage::Whole))
     }
 
-    /// Whether each page of the SQLite database has a checksum; `None` for another backend. If not,
-    /// [`compact`](Self::compact) adds them. Does not access the disk.
+    /// Whether each page of the SQLite database has a checksum; `None` for another backend.
+    /// [`compact`](Self::compact) adds page checksums to a database without them. Does not access the
+    /// disk.
     pub(crate) fn has_page_checksums(&self) -> Option<bool> {
         self.file()?.has_page_checksums()
     }
 
-    /// The index of the last applied entry when an operator last accepted the rows, here or on the
-    /// node whose copy this is. The entries up to it may lead to other rows.
+    /// The last applied index at the time when an operator last accepted the rows as they were, on this
+    /// node or on the node that this file was copied from. Replaying the Raft log up to that index may
+    /// produce different rows. `None` if the rows were never accepted.
     pub(crate) fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
         let metadata = self.file().map(BackendFile::metadata).transpose()?;
         Ok(metadata.and_then(|it| it.accepted_at()))
     }
 
-    /// Like [`digest`](Self::digest), but reads the disk, also checks the structure of the file, and gives it a
-    /// checksum if it has none. Only one thread at a time may call it.
+    /// Like [`digest`](Self::digest), but checks what is on the disk, not only what is in the page cache.
+    /// Also checks the structure of the file, and stores a row checksum if the file has none. Only one
+    /// thread at a time may scrub.
     ///
     /// # Errors
-    /// As `digest`, and when the checksum cannot be written.
+    /// As `digest`, and when the row checksum cannot be written.
     pub fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
         full_scan::scrub(self.serving()?, scrub, &|| self.pause())
     }
@@ -261,11 +268,8 @@ impl StateMachine {
         self.install_verified_snapshot(from)
     }
 
-    /// Like [`install_snapshot`](Self::install_snapshot), for a file whose structure and rows the
-    /// caller has just verified. They need not be read again.
-    ///
-    /// # Errors
-    /// As `install_snapshot`.
+    /// Like [`install_snapshot`](Self::install_snapshot), but skips the check of the file's structure and
+    /// rows, because the caller has just verified them.
     pub(crate) fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         self.serving()?.install_verified_snapshot(from)
     }
@@ -280,19 +284,16 @@ impl StateMachine {
         self.wal().map(BackendWal::checkpoint).transpose()
     }
 
-    /// Returns once no checkpoint is due, or one has been tried. For a caller that applies faster
-    /// than checkpoints can follow.
-    ///
-    /// # Errors
-    /// When the disk fails or is full.
+    /// Runs a checkpoint on the caller's thread, if one is due. For a caller that applies entries faster
+    /// than the checkpointing thread can follow.
     pub(crate) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
         self.wal().map_or(Ok(()), BackendWal::checkpoint_if_due)
     }
 
-    /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
-    /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
-    /// be purged during the call. Returns false for a backend without a file. Afterwards, `to` may
-    /// name the former file.
+    /// Copies the live data into the empty file at `to`, and replaces the state machine's file with that
+    /// copy. Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must
+    /// not be purged during the call. Returns false for a backend without a file. Afterwards, `to` may
+    /// name the old file.
     ///
     /// # Errors
     /// When the disk fails or has no room for the copy, or another program has the file open. The
@@ -302,7 +303,7 @@ impl StateMachine {
         Ok(compacted.transpose()?.is_some())
     }
 
-    /// The current sizes of its files.
+    /// The current sizes of the state machine's files.
     pub(crate) fn sizes(&self) -> Sizes {
         match self.migrating() {
             Some(live) => Sizes {
@@ -313,18 +314,18 @@ impl StateMachine {
         }
     }
 
-    /// The bytes in its file that hold nothing, and that [`compact`](Self::compact) gives back;
-    /// `None` if that is not known.
+    /// The unused bytes in the file, which [`compact`](Self::compact) would free; `None` if unknown.
     pub(crate) fn reclaimable(&self) -> Option<u64> {
         self.file()?.reclaimable()
     }
 
-    /// Tells `disk_reserve` by how much its files can still grow.
+    /// A function from which `disk_reserve` learns by how much the state machine's files can still grow.
     pub(crate) fn page_gauge(&self) -> PageGauge {
         if let Some(file) = self.file() {
             return file.page_gauge();
         }
-        // A live migration gets its file at the switch.
+        // A live migration has no backend file before the switch, so the gauge looks for one on each
+        // call.
         let backend = Arc::downgrade(&self.backend);
         let pages = move || Some(backend.upgrade()?.get()?.file()?.page_gauge()());
         Box::new(move || pages().unwrap_or_default())

@@ -10,32 +10,32 @@ use redb::{BackendError, StorageBackend};
 use super::*;
 use crate::fs::names;
 
-/// What a test does to the file below redb.
+/// The faults that a test injects into the file below redb.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     /// Error numbers that writing, growing and syncing fail with; 0 for none.
     pub(super) write: AtomicI32,
     grow: AtomicI32,
     pub(super) sync: AtomicI32,
-    /// The only file that they apply to; `None` for both.
+    /// The only file that these errors apply to; `None` for both files.
     pub(super) only: Mutex<Option<DiskFile>>,
     /// Bytes that were read.
     pub(super) read: AtomicU64,
     /// Whether syncing waits.
     held: Mutex<bool>,
     released: Condvar,
-    /// Where the file is copied to at every sync, and how often it was.
+    /// The file to copy at every sync, the base name of the copies, and their number so far.
     copies: Mutex<Option<(PathBuf, PathBuf, usize)>>,
 }
 
 impl Faults {
-    /// Syncing waits until the value is dropped.
+    /// Blocks syncs until the returned guard is dropped.
     pub(super) fn hold(&self) -> Held<'_> {
         *self.held.lock().unwrap() = true;
         Held(self)
     }
 
-    /// Keeps what a crash at any sync from now on would leave.
+    /// Copies the file at every later sync, to keep what a crash at that moment would leave.
     pub(super) fn copy(&self, from: &Path, to: &Path) {
         *self.copies.lock().unwrap() = Some((from.into(), to.into(), 0));
     }
@@ -330,8 +330,8 @@ fn a_purge_and_its_record_survive_any_crash_together() {
     }
 }
 
-/// A start used to read 64 entries, however large. With a log of 1 GB that took most of its time,
-/// and with the largest values half a gigabyte of memory.
+/// Sampling 64 entries whatever their size would take most of the start of a 1 GB log, and half a
+/// gigabyte of memory with the largest values.
 #[test]
 fn opening_reads_few_of_the_entries_that_are_large() {
     const SIZE: usize = 256 << 10;

@@ -13,9 +13,9 @@ enum Step {
         size: usize,
         wait: bool,
     },
-    /// Removes so many from the end.
+    /// Removes this many entries from the end.
     Truncate(u64),
-    /// Removes so many from the beginning; if there are fewer, the log goes on after a gap.
+    /// Removes this many entries from the beginning. If the log has fewer, it continues after a gap.
     Purge(u64),
     Vote(u64, bool),
     Committed(u64),
@@ -88,13 +88,14 @@ impl Model {
             .collect()
     }
 
-    /// What is not there is not committed.
+    /// A reopened log ignores a committed position that lies beyond its end.
     fn reopened(&mut self) {
         let end = self.end();
         self.committed = self.committed.filter(|id| id.index < end);
     }
 
-    /// The committed position may be an older one, and a purge is asked for once more.
+    /// Checks a log after a crash. The committed position and a purge need not have become durable, so
+    /// both are repeated first.
     fn survived(&self, log: &Log) {
         assert!(log.committed().is_none_or(|id| id.index < self.end()));
         log.save_committed(self.committed);

@@ -166,8 +166,8 @@ fn the_last_handle_may_be_dropped_in_a_completion_callback() {
     wait_for_result(&end).unwrap();
 }
 
-/// A record that was read kept a page of redb, but not its transaction. So the writer could free
-/// that page meanwhile. redb noticed and refused, and the log had failed for good.
+/// A read of a record must keep its transaction open while it uses the page. Otherwise the writer could
+/// free that page, which redb notices and refuses, and the log would fail for good.
 #[test]
 fn records_can_be_read_while_others_are_written() {
     let (_dir, path) = log_path();
@@ -188,7 +188,7 @@ fn records_can_be_read_while_others_are_written() {
     });
 }
 
-/// Those who wait for the writer must get an error once it is gone.
+/// Callers that wait for the writer must get an error once the writer is gone.
 #[test]
 fn a_panic_of_the_writer_is_no_success_and_ends_the_log() {
     let (_dir, path) = log_path();
@@ -201,7 +201,7 @@ fn a_panic_of_the_writer_is_no_success_and_ends_the_log() {
     }
 }
 
-/// Regression: their `done` was dropped. openraft then never learned that the log had failed.
+/// If the `done` callbacks of the group were dropped, openraft would never learn that the log has failed.
 #[test]
 fn after_a_panic_of_the_writer_the_operations_of_its_current_group_get_an_error() {
     let (_dir, path) = log_path();

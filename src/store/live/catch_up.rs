@@ -1,4 +1,5 @@
-//! Accounts of the catch-up: what each side has applied, and how fast clients may write meanwhile.
+//! The bookkeeping of the catch-up: what the layers and the copy have each applied, and how fast clients
+//! may write until the copy has caught up.
 
 use std::hash::{Hash as _, Hasher as _};
 use std::time::{Duration, Instant};
@@ -12,16 +13,18 @@ use crate::store::{Applied, Effect};
 
 /// The copy's speed is unknown until it has done this much work: about 100 puts.
 const MEASURED_WORK: u64 = 1 << 20;
-/// Clients may be this far ahead of their rate, so a light load never waits.
+/// Clients may get this far ahead of the allowed rate before they wait, so a light load never waits.
 const BURST: Duration = Duration::from_millis(20);
-/// The longest wait of one batch: well below the time in which a write must be confirmed.
+/// The longest wait that one batch can cause: well below the time in which a write must be confirmed.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// What the layers or the copy have applied. It does not depend on how the entries were batched.
+/// A summary of what the layers or the copy have applied, for comparing the two. The summary does not
+/// depend on how the entries were batched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AppliedCounts {
     pub(super) applied: Applied,
-    /// The bytes of pages that the entries since the source's last one may change.
+    /// A measure of the effort to apply the entries after the source's last entry: the most bytes of disk
+    /// space that they can take.
     pub(super) work: u64,
     /// A chain of hashes over the indexes and outcomes of these entries.
     outcomes: u64,
@@ -55,20 +58,21 @@ impl AppliedCounts {
 /// Limits new writes to half the speed of the copy, so that the catch-up ends at any load.
 #[derive(Default)]
 pub(super) struct WriteThrottle {
+    /// The allowed speed, as seconds for each unit of work; 0 until the copy's speed is known.
     seconds_per_work: f64,
     /// When the writes so far would be done at the allowed speed.
     due: Option<Instant>,
 }
 
 impl WriteThrottle {
-    /// The copy has needed `time` for `work`.
+    /// Sets the allowed speed, given that the copy took `time` to apply `work`.
     pub(super) fn measure(&mut self, work: u64, time: Duration) {
         if work >= MEASURED_WORK {
             self.seconds_per_work = 2.0 * time.as_secs_f64() / work as f64;
         }
     }
 
-    /// Clients have added `work`.
+    /// Records that clients have written `work` more, which delays their next batch.
     pub(super) fn charge(&mut self, work: u64, now: Instant) {
         let cost = Duration::from_secs_f64(self.seconds_per_work * work as f64);
         self.due = Some(self.due.map_or(now, |due| due.max(now)) + cost.min(LONGEST_PAUSE));

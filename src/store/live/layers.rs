@@ -1,9 +1,10 @@
-//! Two layers that read as one state machine: the source, and above it the changes since.
+//! Two layers that read as one state machine: the unchanging redb source, and on top of it the changes
+//! that were applied after the source's last entry.
 //!
-//! The changes can outgrow memory, so they are in a scratch SQLite file. It has the tables of a
-//! state machine, and the value NULL is a tombstone. The file is never synced and never opened
-//! again: each start makes it anew from the Raft log. The records of idempotent writes are bounded,
-//! so they are all copied into it, and so are the ttls.
+//! The changes can outgrow memory, so they are in a scratch SQLite file. That file has the tables of a
+//! state machine, and the value NULL is a tombstone. It is never synced and never reopened: each start
+//! rebuilds it from the Raft log. Only pairs are looked up in the source. The records of idempotent
+//! writes, whose number is bounded, and the TTLs are all copied into the scratch file.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,8 @@ use crate::store::sqlite::read::{GET, in_read_transaction, last_applied, recall}
 use crate::store::sqlite::write::Statements;
 use crate::store::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
 
-/// A write-ahead log lets reads go on beside a write, and its rollback needs no disk space.
+/// Sets up the scratch file. WAL mode lets reads run during a write, and a rollback in that mode needs no
+/// disk space.
 const SETUP: &str = "\
 PRAGMA synchronous = OFF;
 PRAGMA journal_mode = WAL;
@@ -39,12 +41,14 @@ PRAGMA cache_size = -16384;
 PRAGMA busy_timeout = 100;
 CREATE TABLE state_machine_kv(key TEXT PRIMARY KEY, value TEXT);
 CREATE TABLE state_machine_meta(key TEXT PRIMARY KEY, value BLOB NOT NULL);";
-/// Reads that overlap keep SQLite from reusing the write-ahead log. At this length, the writer
-/// waits for them.
+/// Overlapping reads keep SQLite from reusing the write-ahead log. Once the log is this long, the writer
+/// waits for the readers and resets the log.
 const LONG_WAL_BYTES: u64 = 32 << 20;
-/// Few, because the copy's own readers are open at the same time, and descriptors are budgeted.
+/// The number of read connections. It is small, because the SQLite copy's readers are open at the same
+/// time, and the node has a budget of file descriptors.
 const READERS: u32 = 4;
 
+/// The redb source, and the connections to the scratch file at `path`.
 pub(in crate::store) struct Layers {
     source: CheckedPairs,
     path: PathBuf,
@@ -131,7 +135,8 @@ impl Layers {
         applied.map_err(|error: LayerError| error.into_storage("write", &self.path))
     }
 
-    /// Another attempt would otherwise migrate other data than is served.
+    /// Fails if another program has overwritten the source. Otherwise a retry of the migration would copy
+    /// different data than the node serves.
     pub(in crate::store) fn require_own_source(&self) -> Result<(), StorageError> {
         if self.source.is_overwritten() {
             Err(StorageError::Overwritten(self.source.path.clone()))
@@ -148,7 +153,8 @@ impl Layers {
         }
     }
 
-    /// Releases the source, and removes the scratch file. The next start removes what is left.
+    /// Releases the source, and removes the scratch file. If the removal fails, the next start removes
+    /// the file.
     pub(in crate::store) fn discard(self) {
         drop((self.readers, self.writer));
         let _ = discard_snapshot(&self.path);
@@ -157,7 +163,7 @@ impl Layers {
 
 fn set_up(source: &LiveSource, path: &Path) -> Result<Connection, LayerError> {
     let mut writer = sqlite::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-    // So it may be dropped on any thread.
+    // Without a checkpoint, closing is quick, so the connection may be dropped on any thread.
     writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     writer.execute_batch(SETUP)?;
     writer.execute_batch(sqlite::IDEMPOTENCY_SCHEMA)?;
@@ -206,7 +212,7 @@ fn scan(
     range: &Range,
 ) -> Result<PairPage, LayerError> {
     let first = match Collector::start(range) {
-        // No text lies between these two.
+        // Appending NUL gives the smallest string that is greater than `after`.
         Bound::Excluded(after) => format!("{after}\0"),
         _ => range.prefix.clone(),
     };
@@ -215,8 +221,9 @@ fn scan(
     let mut changes = select.query_map([&first], |row| Ok((row.get(0)?, row.get(1)?)))?;
     let mut change: Option<(String, Option<String>)> = changes.next().transpose()?;
     let mut page = Collector::new(range);
-    // Offers the changes up to a pair of the source, and then that pair unless it has changed.
-    // `None` is the end of the source. Returns whether the page takes more.
+    // Takes the source's next pair, or `None` at the end of the source. Offers the page all changes up to
+    // that pair's key, and then the pair itself, unless a change has replaced or deleted it. Returns
+    // whether the page takes more pairs.
     let mut offer = |old: Option<(&str, &str)>| -> rusqlite::Result<bool> {
         while let Some((key, value)) = change.take_if(|new| old.is_none_or(|old| *new.0 <= *old.0))
         {
@@ -243,7 +250,7 @@ fn scan(
     Ok(page.finish())
 }
 
-/// Both layers, inside the transaction of the changes.
+/// The rows of both layers, inside a write transaction on the scratch file.
 struct LayeredRows<'a> {
     source: &'a CheckedPairs,
     changes: &'a Connection,

@@ -1,13 +1,23 @@
-//! The state machine of a live migration: it serves from `layers` over the redb source until the
-//! SQLite copy has caught up, and from that copy afterwards.
+//! The state machine during a live migration, which keeps the node serving while its redb file (the
+//! *source*) is copied to SQLite.
 //!
-//! 1. The copy gets the entries since the source's last one from the Raft log, by the ordinary
-//!    `apply`. Nothing is taken from the layers, so the two sides check each other.
-//! 2. Between two batches, the copy gets the last entries. If both sides have the same `AppliedCounts`, the
-//!    copy takes over: the switch.
+//! The source does not change. New writes go into a scratch file, and reads merge the two *layers*. Once
+//! the SQLite copy of the source is ready, it takes over in two steps:
 //!
-//! Invariants: until the switch, `persist` returns nothing, so the log keeps every entry. Locks are
-//! taken in the order of the fields.
+//! 1. The copy replays the entries after the source's last entry from the Raft log, through the ordinary
+//!    `apply`. It takes nothing from the layers, so the layers and the copy check each other.
+//! 2. Writes wait while the copy replays the last entries. If the layers and the copy then have the same
+//!    `AppliedCounts`, the copy becomes the backend. This is the *switch*.
+//!
+//! Submodules:
+//!
+//! - `layers`: the source and the scratch file, read and written as one state machine.
+//! - `catch_up`: compares the two sides, and slows down writes so that the copy can catch up.
+//!
+//! Invariants:
+//!
+//! - Until the switch, `persist` returns `None`, so the Raft log keeps every entry that the source lacks.
+//! - The locks of `LiveState` are taken in the order of its fields.
 
 mod catch_up;
 mod layers;
@@ -29,20 +39,24 @@ use crate::migration::live::LiveSource;
 use crate::model::entry::Entry;
 use crate::redb::check::CommitChoice;
 
-/// Writes wait for the copy once it lacks no more [work](AppliedCounts::work) than this: about 100 puts.
+/// The last round, during which writes wait, begins once the copy is no more than this much
+/// [work](AppliedCounts::work) behind: about 100 puts.
 const SWITCH_WORK: u64 = 1 << 20;
-/// Bytes of entries in one transaction of the copy. Each small put can add a page or two to its
-/// write-ahead log.
+/// Bytes of entries in one transaction of the copy. Batches are small, because each small put can add a
+/// page or two to the copy's write-ahead log.
 const BATCH_BYTES: u64 = 128 << 10;
 
-/// What serves in place of a backend until the switch.
+/// The state of a live migration, which serves in place of a backend until the switch.
 pub(super) struct LiveState {
-    /// The copy before the switch. After a failure, the next catch-up continues with it.
+    /// The SQLite copy, from the first catch-up until the switch. After a failure, the next catch-up
+    /// continues with the same copy.
     copy: Mutex<Option<Successor>>,
-    /// Held for a batch, and for the switch.
+    /// Held while a batch is applied, and during the switch, so that the switch falls between two
+    /// batches.
     pub(super) applying: Mutex<()>,
     /// `None` after the switch, and once closed.
     pub(super) layers: RwLock<Option<Layers>>,
+    /// What the layers have applied.
     served: Mutex<AppliedCounts>,
     write_throttle: Mutex<WriteThrottle>,
     /// The length of the redb file.
@@ -65,9 +79,9 @@ struct Successor {
 pub struct CatchUp<'a> {
     /// The node's Raft log.
     pub log: ReadLog<'a>,
-    /// Ends it with [`StorageError::Closed`].
+    /// Ends the catch-up with [`StorageError::Closed`] once it is true.
     pub stop: &'a AtomicBool,
-    /// Receives the part of the writes so far that the copy has, from 0 to 1.
+    /// Receives the fraction of the writes so far that the copy has applied, from 0 to 1.
     pub progress: &'a dyn Fn(f64),
 }
 
@@ -106,7 +120,7 @@ impl StateMachine {
         self.live.as_ref().map(|live| live.source_commit)
     }
 
-    /// Lets the `prepared` copy of the source catch up, switches to it, and makes it durable.
+    /// Lets the `prepared` copy of the source catch up, switches to the copy, and makes the copy durable.
     ///
     /// # Errors
     /// When the copy or the log fails, or the copy differs. The node goes on serving, and the call may
@@ -129,7 +143,8 @@ impl StateMachine {
 }
 
 impl LiveState {
-    /// The switch puts the copy's backend into `serving`.
+    /// Replays the Raft log into the copy, compares the copy with the layers, and switches by putting the
+    /// copy's backend into `serving`.
     fn catch_up_and_switch(
         &self,
         prepared: &Prepared,
@@ -155,8 +170,8 @@ impl LiveState {
         self.follow(copy, how, began, true)?;
         let served = self.served.lock().clone();
         let diverged = copy.counts != served;
-        // A difference is reported once. Like a restart, the next attempt trusts the verified copy and
-        // the log.
+        // Report a divergence only once. The next attempt trusts the verified copy and the Raft log, as a
+        // restart would.
         copy.counts = served;
         if diverged {
             return Err(StorageError::Diverged);
@@ -166,7 +181,8 @@ impl LiveState {
         Ok(())
     }
 
-    /// Gives the copy what the layers have now. Returns the work that they have got meanwhile.
+    /// One round of the catch-up: replays the entries that the layers have applied so far into the copy.
+    /// Returns the work that the layers have applied during the round.
     fn follow(
         &self,
         copy: &mut Successor,
@@ -184,7 +200,7 @@ impl LiveState {
             copy.counts
                 .add(entries, &copy.state.apply_entries(entries)?);
             copy.state.finish_apply();
-            // In the last round, clients wait.
+            // Clients wait during the last round, so it runs no checkpoint.
             if !is_last {
                 copy.state.checkpoint_if_due()?;
             }
@@ -208,7 +224,8 @@ impl LiveState {
         self.served.lock().applied.clone()
     }
 
-    /// Applies a batch to the `layers`, and counts it. The caller holds `applying`.
+    /// Applies a batch to the `layers`, and adds the batch to `served` and to the write throttle. The
+    /// caller holds `applying`.
     pub(super) fn apply(
         &self,
         layers: &Layers,

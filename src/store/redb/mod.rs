@@ -1,13 +1,21 @@
-//! The legacy state machine in redb, format v3.
+//! The legacy backend: the state machine in a redb file, format v3.
 //!
-//! - Every batch is one transaction, durable when `apply` returns. So
-//!   [`persist`](super::StateMachine::persist) has nothing left to do. redb can commit without making a
-//!   batch durable. But then an error such as a full disk would undo *earlier* batches too, and
-//!   redb would reuse no page before the next durable commit.
-//! - After one failed read or write redb refuses everything else (`PreviousIo`). The next operation
-//!   then opens the database again and finds what was committed, unless a sync has failed
-//!   (`sync_failed`). A full disk should not cause such a failure: free space is checked before a
-//!   transaction begins.
+//! Every batch is one transaction, which is durable when `apply_entries` returns. So
+//! [`persist`](super::StateMachine::persist) has nothing left to do. redb could commit without making a
+//! batch durable. But then an error such as a full disk would undo *earlier* batches too, and redb would
+//! reuse no page before the next durable commit.
+//!
+//! - `write`: applies entries to the tables of a write transaction.
+//! - `recall`: reads the records of idempotent writes.
+//! - `scan`: iterates over all rows.
+//! - `read_view`: a view of all data with verified pages, for digests and copies.
+//! - `replace`: installs a snapshot, and compacts the file.
+//!
+//! Invariants:
+//!
+//! - After one failed read or write, redb refuses everything else (`PreviousIo`). The next operation then
+//!   reopens the database and finds what was committed, unless a sync has failed (`sync_failed`). A full
+//!   disk should not cause such a failure: free space is checked before a transaction begins.
 //! - Before the backend replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
@@ -63,7 +71,8 @@ const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
 
 /// Memory for cached pages; redb's default is 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
-/// Space that a row needs, as a multiple of its length: its page is written anew.
+/// The disk space that a write needs, as a multiple of the row's length. redb writes the row's whole page
+/// to a new place.
 const GROWTH: u64 = 2;
 /// At a start, a file up to this size is dropped from the page cache and read again from the disk.
 /// At this size, that takes a second or two.
@@ -79,15 +88,15 @@ pub(super) struct RedbBackend {
     /// Locked for reading while a snapshot or a digest is made, and for writing while
     /// the file is replaced.
     snapshots: RwLock<()>,
-    /// Held during a transaction that writes. It is taken after `state`.
+    /// Held during a write transaction. Lock `state` before this mutex.
     writing: Mutex<()>,
     stop: Arc<AtomicBool>,
     /// Set when a commit did not reach the disk. This process must then not reopen the file: it
     /// could find the commit in the page cache and take it for durable, and no later sync would
     /// report the loss.
     sync_failed: AtomicBool,
-    /// Set when the file was reopened. The next `apply` then calls [`commit_empty`]. A read does
-    /// not, because reads must work on a full disk.
+    /// Set when the file was reopened. The next write then calls [`commit_empty`] first. A read does not,
+    /// because reads must work on a full disk.
     needs_empty_commit: AtomicBool,
     /// The outcomes of a batch whose commit has failed, until the backend knows whether the file
     /// holds that commit.
@@ -207,8 +216,9 @@ impl RedbBackend {
         Ok(())
     }
 
-    /// The outcomes of the batch that ends at `last`, if its commit has failed and is in the file
-    /// all the same. That can happen on a full disk. Such a batch must not be applied twice.
+    /// If the commit of the batch that ends at `last` reported an error but reached the file anyway,
+    /// returns the batch's outcomes. This can happen on a full disk. Such a batch must not be applied
+    /// twice.
     fn resolve_in_doubt(&self, last: LogId) -> Result<Option<Vec<Effect>>, StorageError> {
         let mut in_doubt = self.in_doubt.lock();
         if in_doubt.is_some() {
@@ -270,7 +280,7 @@ fn open(
     let open = || -> Result<_, redb::Error> {
         let examined = ExaminedFile::new(durable::open(path)?)?;
         let file = durable::open_to_write(path)?;
-        // redb would make a new database in an empty file.
+        // Refuse an empty file: redb would silently create a new database in it.
         if file.metadata()?.len() == 0 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is empty").into());
         }
@@ -369,7 +379,8 @@ impl backend::StorageBackend for RedbBackend {
                 durable::drop_page_cache(&self.path);
                 return Err(error);
             }
-            // If the file cannot be reopened now, the next attempt resolves the doubt.
+            // The commit may have reached the file despite the error, and only reopening the file tells.
+            // If the file cannot be reopened yet, the next attempt to apply this batch finds out.
             *self.in_doubt.lock() = Some(outcomes);
             let resolved = self.resolve_in_doubt(metadata_change.last());
             return resolved.ok().flatten().ok_or(error);
@@ -387,7 +398,8 @@ impl backend::StorageBackend for RedbBackend {
         let _blocks_install = self.snapshots.read();
         let (view, metadata) = self.view_for_copy(to)?;
         let metadata = &metadata;
-        // The view ends before the verification, because the file grows while it pins a commit.
+        // The closure owns the view, so the view ends before the snapshot is verified. The redb file
+        // grows for as long as a view pins a commit.
         snapshot_file::write(to, metadata, &self.stop, move |sender| {
             view.send_rows(metadata, sender)
         })?;
@@ -439,7 +451,7 @@ impl backend::BackendFile for RedbBackend {
     }
 
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
-        // As in `require_space`: a few pages are written anew.
+        // Check for space first, as `require_space` does: this transaction rewrites a few pages.
         disk_reserve::require_room(&self.path, 64 << 10)?;
         self.write(|write| correct_checksum(write, correction))
     }

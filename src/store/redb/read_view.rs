@@ -1,5 +1,5 @@
-//! One view of all data, for a digest or a copy. Its pages are checked before redb reads a row: a
-//! copy would give a wrong row a new checksum.
+//! A view of all data at one commit, for a digest or a copy. The page checksums are verified before redb
+//! reads any row. Otherwise a copy would store a corrupt row under a new, valid checksum.
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ pub(super) struct RedbView<'a> {
 }
 
 impl RedbBackend {
-    /// The caller keeps the file from being replaced.
+    /// Takes a view of the last commit. The caller must hold `snapshots`, so that the file is not
+    /// replaced.
     pub(super) fn view(&self) -> Result<RedbView<'_>, StorageError> {
         let commit = self.with("read", |database| {
             let _no_commit = self.writing.lock();
@@ -49,7 +50,8 @@ impl RedbView<'_> {
         contained(work).map_err(|source| self.backend.failed("read", source))
     }
 
-    /// Sends all pairs, then all idempotent writes, until the receiver ends.
+    /// Sends all pairs, then all idempotent writes, unless the receiver stops early. Fails if a page is
+    /// corrupt, or if the rows do not match the row checksum.
     pub(super) fn send_rows(
         &self,
         metadata: &Metadata,
@@ -97,7 +99,7 @@ impl ReadView for RedbView<'_> {
         self.read(|| Ok(self.commit.read.open_table(KV)?.len()?.saturating_mul(2)))
     }
 
-    /// Every scan does that.
+    /// Does nothing, because `scan` already verifies the pages.
     fn check_structure(&self, _: &dyn Fn() -> bool) -> Result<(), StorageError> {
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Reads the records of idempotent writes outside a write.
+//! Reads the records of idempotent writes in a read transaction, for `StateMachine::recall`.
 
 use std::ops::Bound;
 

@@ -1,4 +1,4 @@
-//! Replaces the file with a new one: from a snapshot, or from its own live data.
+//! Replaces the redb file with a new file, built from a snapshot or, in a compaction, from the live data.
 //!
 //! The new file is opened before it gets its final name, so that the backend has an open database
 //! after the rename, which is the commit point.
@@ -31,10 +31,10 @@ use crate::store::backend::ReadView as _;
 use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
 
-/// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a
-/// copy.
+/// redb counts the pages in use by reading them all. So in a file larger than this, they are counted only
+/// to decide whether a copy fits on the disk.
 const MAX_COUNTED_BYTES: u64 = 1 << 30;
-/// A count of the pages is reused for this many times as long as it took.
+/// A count of the pages is cached for this multiple of the time that counting took.
 const COUNT_REUSE_FACTOR: u32 = 20;
 
 /// The last count of the pages in use.
@@ -94,7 +94,8 @@ impl RedbBackend {
         let new = open(to, open::open)?;
         replayer.approach(|replayer| catch_up(replayer, &new.0, self.last_applied()))?;
         self.replace_with(to, new, |old, copy| {
-            // The file decides: `applied` in memory follows a commit only a moment later.
+            // Read the position from the file, because `applied` in memory is updated a moment after a
+            // commit.
             let DatabaseState::Open(old) = old else {
                 let reason = "an error has closed the state machine meanwhile";
                 return Err(StorageError::Behind(reason.to_owned()));
@@ -151,9 +152,9 @@ impl RedbBackend {
         Ok((view, metadata))
     }
 
-    /// Renames the open database `new` from `temporary` to the backend's path, and uses it from then
-    /// on. `finish` gets the old and the new database while nothing else uses either, and returns
-    /// what the new one has applied.
+    /// Renames the open database `new` from `temporary` to the backend's path, and serves from `new`
+    /// afterwards. Before the rename, `finish` gets the old and the new database while nothing else uses
+    /// either, and returns what the new database has applied.
     fn replace_with(
         &self,
         temporary: &Path,
@@ -179,7 +180,8 @@ impl RedbBackend {
         self.set_applied(applied);
         *self.page_count.lock() = None;
         self.spare.store(0, Ordering::Relaxed);
-        // Before the next commit: the Raft log may be purged up to it.
+        // The rename must be durable before the next commit, because the Raft log may be purged up to
+        // that commit.
         Ok(durable::fsync_parent(&self.path)?)
     }
 

@@ -158,8 +158,8 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
     });
 }
 
-/// Between two transactions a power cut could leave one of them: an entry would be
-/// applied twice, or never.
+/// With two transactions, a power cut could keep only one of them: an entry would be applied twice, or
+/// never.
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let (_dir, path) = empty();

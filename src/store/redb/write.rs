@@ -1,4 +1,4 @@
-//! The tables of one transaction, as `apply` uses them.
+//! Applies entries in a redb write transaction, by giving the shared `apply` access to its tables.
 
 use redb::{AccessGuard, ReadableTable as _, Table, TableHandle as _, WriteTransaction};
 

@@ -1,12 +1,14 @@
-//! Tells a start whether the write-ahead log may have lost commits, without reading any row.
+//! Lets a start detect that the write-ahead log may have lost commits, without reading any row.
 //!
-//! A checkpoint that a reader holds back, or that a kill interrupts, leaves pages of different moments in the
-//! database. Only the write-ahead log makes them one state. If that log is lost or cut short, SQLite reports
-//! nothing, and every page still has a valid checksum.
+//! If a reader holds a checkpoint back, or a kill interrupts one, the database is left with pages from
+//! different commits. Those pages are consistent only together with the write-ahead log. If that log is
+//! then lost or cut short, SQLite reports nothing, and every page still has a valid checksum.
 //!
-//! So a small file beside the database says what the log must hold. It is written after each commit, because
-//! any program may checkpoint at any time, but synced only before the node's own checkpoints. It never
-//! decides that the data is corrupt: a wrong or outdated file only makes one start check all rows.
+//! So a small file beside the database, the *applied file*, records what the write-ahead log must hold.
+//! The applied file is written after each commit, because any program may checkpoint at any time, but it
+//! is not synced then: routine syncs happen only before the node's own checkpoints. The file alone never
+//! decides that the data is corrupt. If it is wrong or outdated, the only cost is that one start checks
+//! all rows.
 
 use std::fs::File;
 use std::io;
@@ -19,6 +21,7 @@ use crate::fs::{durable, names};
 use crate::model::raft_metadata::LogId;
 use crate::store::StorageError;
 
+/// The content of the applied file.
 #[derive(Clone, Copy, Default)]
 pub(super) struct AppliedMark {
     /// The index of the last applied entry.
@@ -30,7 +33,9 @@ pub(super) struct AppliedMark {
 }
 
 impl AppliedMark {
-    /// What the last process has left for `database`. Call it before SQLite creates its own files.
+    /// Reads the mark that the previous process left for `database`. Call it before SQLite opens the
+    /// database, because a missing mark is judged by the `-wal` and `-shm` files, which SQLite would
+    /// create.
     pub(super) fn read(database: &Path) -> Self {
         let mut bytes = [0; 10];
         let file = durable::open(&names::applied_file(database));
@@ -47,8 +52,10 @@ impl AppliedMark {
         }
     }
 
-    /// The record for what SQLite has recovered. Each commit writes the last applied entry. So if the log has
-    /// any commit, `applied` comes from its last one, whatever a checkpoint has put into the database.
+    /// Compares this mark with what SQLite has recovered, and returns the new mark, with `needs_check`
+    /// set if commits were lost. Each commit writes the last applied entry. So if the write-ahead log has
+    /// any commit, `applied` comes from the log's last commit, whatever a checkpoint has put into the
+    /// database.
     pub(super) fn after_recovery(self, applied: Option<LogId>, wal_has_commits: bool) -> Self {
         let index = index_of(applied);
         let has_lost_commits = index < self.index || (self.needs_wal && !wal_has_commits);
@@ -71,15 +78,16 @@ fn index_of(applied: Option<LogId>) -> u64 {
     applied.map_or(0, |last| last.index)
 }
 
-/// Whether a program that keeps no record, such as an earlier release, has written without closing the
-/// database. One that only reads may leave an empty log.
+/// Whether a program that keeps no applied file, such as an earlier release, has written to the database
+/// and not closed it. An empty write-ahead log does not count, because a program that only reads may
+/// leave one.
 fn was_left_open(database: &Path) -> bool {
     let [wal, index, _] = names::sqlite_companions(database);
     durable::metadata(&wal).map_or_else(|_| durable::exists(&index), |wal| wal.len() > 0)
 }
 
-/// Once the file is open, its errors are ignored. A commit cannot be taken back, and a checkpoint must go on
-/// to free a full disk.
+/// The open applied file. Errors in writing and syncing it are ignored: a commit cannot be taken back,
+/// and a checkpoint must go ahead because it frees space on a full disk.
 pub(super) struct AppliedFile {
     path: PathBuf,
     file: File,
@@ -99,7 +107,8 @@ impl AppliedFile {
         })
     }
 
-    /// The caller holds the writer.
+    /// Records a commit up to `applied`, which is only in the write-ahead log so far. The caller holds
+    /// the writer's lock.
     pub(super) fn record_commit(&self, applied: Option<LogId>) {
         self.change(|record| {
             record.index = index_of(applied);
@@ -107,7 +116,8 @@ impl AppliedFile {
         });
     }
 
-    /// The database alone has all entries up to `applied`, durably. The caller holds the writer.
+    /// Records that the database file durably holds all entries up to `applied`, without the write-ahead
+    /// log. The caller holds the writer's lock.
     pub(super) fn record_complete_database(&self, applied: Option<LogId>) {
         self.change(|record| {
             record.index = index_of(applied);
@@ -129,7 +139,8 @@ impl AppliedFile {
         let _ = durable::fdatasync(&self.file);
     }
 
-    /// For a database that SQLite has closed with a complete checkpoint.
+    /// Removes the applied file, unless the next start has to check the rows. Call it only after SQLite
+    /// has closed the database with a complete checkpoint.
     pub(super) fn remove_unless_check_is_needed(&self) {
         if !self.record.lock().needs_check {
             let _ = durable::remove_spare(&self.path);

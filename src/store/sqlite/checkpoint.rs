@@ -69,7 +69,8 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 const PINNED_PAUSES: (Duration, Duration) = (READER_WAIT, Duration::from_millis(640));
 /// A warning is logged if the log cannot be reset and is longer than this.
 const PINNED_BYTES: u64 = 100_000_000;
-/// Shortest time between two reports of routine checkpoints, which are added up.
+/// The shortest time between two logged reports of routine checkpoints. A report sums up all checkpoints
+/// since the previous one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The connection that checkpoints, and the file to sync.
@@ -79,7 +80,7 @@ pub(super) struct Checkpointer {
     expected: Arc<ExpectedContents>,
 }
 
-/// What `PRAGMA wal_checkpoint` answers.
+/// The result of one `PRAGMA wal_checkpoint`.
 struct Pass {
     /// Whether a lock or a reader kept the checkpoint from finishing.
     blocked: bool,
@@ -105,7 +106,7 @@ impl Checkpointer {
         })
     }
 
-    /// Copies nothing. False if SQLite cannot tell.
+    /// Whether the log holds any commit; false if SQLite cannot tell. Copies no pages.
     pub(super) fn log_has_commits(&self) -> bool {
         self.pass("PRAGMA wal_checkpoint(NOOP)")
             .is_ok_and(|pass| pass.pages > 0)
@@ -138,10 +139,10 @@ pub(super) const TRUNCATE: &str = "PRAGMA wal_checkpoint(TRUNCATE)";
 #[derive(Clone, Copy, PartialEq)]
 enum Priority {
     Normal,
-    /// The pages of the first pass are written with pauses.
+    /// The first pass pauses between the pieces that it writes to the disk. For a manual checkpoint.
     Paced,
-    /// The last step is left out if there were more than these `commits`. On a slow disk, the writes that
-    /// have begun again would wait for three syncs.
+    /// For a checkpoint of an idle node, whose count of commits was `commits`. The last step is skipped
+    /// if writes have resumed, because on a slow disk they would have to wait for three syncs.
     WhileIdle {
         commits: u64,
     },
@@ -254,7 +255,8 @@ impl SharedDatabase {
         })
     }
 
-    /// Locks the writer, unless `priority` forbids that. A commit that is under way counts, too.
+    /// Locks the writer for the last step. Returns `None` if `priority` is `WhileIdle` and there was a
+    /// new commit. The count is read under the lock, so a commit that was in progress counts too.
     fn block_writer(&self, priority: Priority) -> Option<MutexGuard<'_, Option<SqliteWriter>>> {
         let writer = self.writer.lock();
         match priority {
@@ -263,7 +265,8 @@ impl SharedDatabase {
         }
     }
 
-    /// For writes that no reserve was kept for. On a full disk, the log gets a part of what is free.
+    /// Checkpoints on the caller's thread if the log has reached the threshold, or half of the free
+    /// space. This is for writes that `disk_reserve` kept no space for, so the disk may be nearly full.
     pub(super) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
         let free = durable::free_space(durable::parent(&self.path))?.unwrap_or(u64::MAX);
         if self.wal_monitor.bytes() >= self.threshold.min(free / 2)
@@ -413,7 +416,7 @@ impl SharedDatabase {
     }
 }
 
-/// Totals of the routine checkpoints between two lines in the text log.
+/// Totals of the routine checkpoints since the last report that was logged.
 struct Report {
     lines: RateLimit,
     failures: RateLimit,

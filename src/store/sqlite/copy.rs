@@ -1,9 +1,9 @@
 //! Copies the live data of the database while it is in use: for a backup, a peer or a compaction.
 //!
-//! The rows go into new tables, so the copy has no free page and no rest of a deleted value. One
-//! read transaction covers all tables, and does not block the writer. But the write-ahead log cannot
-//! be reset meanwhile, and grows with every write. Above a certain length, applying slows down
-//! until the copy is done.
+//! The rows go into new tables, so the copy has no free pages and no remnants of deleted values. One read
+//! transaction covers all tables, and does not block the writer. But the write-ahead log cannot be reset
+//! meanwhile, and grows with every write. Above a certain length, applying slows down until the copy is
+//! done.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -26,7 +26,7 @@ use crate::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, build, expiry, sche
 use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
 
-/// SQLite instructions between two checks for a stop request: about 50 rows, however large.
+/// SQLite instructions between two checks for a stop request: about 50 rows, whatever their size.
 const INSTRUCTIONS_PER_CHECK: std::ffi::c_int = 256;
 
 impl SharedDatabase {
@@ -59,7 +59,8 @@ impl SharedDatabase {
             copy.close().map_err(|(_, error)| error)
         })();
         let copied = copied.map_err(|source| self.failed("copy", source));
-        // SQLite copies rows and index without decoding them, so the copy has the source's corruption.
+        // SQLite copies rows and index without decoding them, so corruption in the source reaches the
+        // copy. That is why a defect in the copy is reported against the source.
         let checked = copied.and_then(|()| snapshot_file::check(to, &self.stop));
         match checked {
             Ok(applied) => Ok(applied),
@@ -71,7 +72,8 @@ impl SharedDatabase {
         }
     }
 
-    /// Has the file `to` written to the disk as it grows, and ends the copy if the node stops.
+    /// Installs a progress handler on `copy`. The handler starts the writeback of the file `to` as the
+    /// file grows, and interrupts the copy if the node stops.
     fn watch_copy(&self, copy: &mut Connection, to: &Path) -> rusqlite::Result<()> {
         let cached_bytes = memory::total() / 4;
         let write_behind = durable::open(to).and_then(|file| {
@@ -93,11 +95,13 @@ impl SharedDatabase {
     /// Replaces the database with a copy of its live data, made in the empty file `to`: see
     /// [`compaction`](crate::store::compaction).
     pub(super) fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
-        // The copy would lose a table that an operator has added.
+        // Refuse a database with a table that an operator has added, because the copy would lose that
+        // table.
         self.on_intact_pages(|| Ok(self.pool.read(|it| Ok(schema::check(it, &self.path)))??))?;
         self.wait_until_unused()?;
-        // A descriptor that is opened later would not learn of an error in the writeback. And one
-        // that is closed after the exchange would drop SQLite's locks.
+        // Open the descriptor before the copy is written, or its fsync would not report an earlier
+        // writeback error. Close it before the exchange, because closing it later would drop SQLite's
+        // locks.
         let file = durable::open(to).map_err(|source| StorageError::file(to, source))?;
         let applied = self.write_snapshot(to)?;
         durable::fsync(&file, to)?;
@@ -109,7 +113,7 @@ impl SharedDatabase {
         };
         let last_applied = || self.applied.read().last_applied;
         replayer.approach(|replayer| catch_up(to, replayer, last_applied()))?;
-        // The exchange empties the write-ahead log while the writer waits, so shorten it first.
+        // Writes wait while the exchange empties the write-ahead log, so shorten that log first.
         self.checkpoint()?;
         catch_up(to, &mut replayer, last_applied())?;
         self.replace_with(to, || {
@@ -140,7 +144,7 @@ fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
         copy.execute_batch(expiry::SCHEMA)?;
     }
     for table in [KV, META, MIGRATIONS, IDEMPOTENCY, expiry::TABLE] {
-        // A legacy node's file lacks the last three.
+        // A legacy node's file lacks the last three of these tables.
         if [KV, META].contains(&table) || tables.iter().any(|name| name == table) {
             let insert = format!("INSERT INTO main.{table} SELECT * FROM source.{table}");
             with_large_reads(|| with_large_writes(|| copy.execute_batch(&insert)))?;
@@ -152,8 +156,8 @@ fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
     copy.execute_batch("COMMIT; DETACH source")
 }
 
-/// SQLite puts misplaced entries of an index back in order as it copies them, so the check of the copy
-/// cannot show that searches in the source go wrong.
+/// Fails if the source's index of keys is out of order, which makes lookups miss keys. Checking the copy
+/// cannot show this defect, because SQLite puts misplaced index entries back in order as it copies them.
 fn require_ordered_index(copy: &Connection) -> rusqlite::Result<()> {
     let mut select = copy.prepare("SELECT key FROM source.state_machine_kv ORDER BY key")?;
     let mut rows = select.query([])?;
@@ -172,7 +176,8 @@ fn require_ordered_index(copy: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Applies the entries up to `last` to the copy at `path`, and syncs it. Returns their bytes.
+/// Applies the entries up to `last` to the copy at `path`, and syncs the copy. Returns the bytes of the
+/// entries' keys and values.
 fn catch_up(
     path: &Path,
     replayer: &mut Replayer<'_>,

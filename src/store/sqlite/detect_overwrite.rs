@@ -30,17 +30,18 @@ use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
 use crate::sqlite::{self, Access, wal_matches_database};
 use crate::store::StorageError;
 
-/// What the open database may contain.
+/// What the node expects to find in its open database. Anything else means that the file was overwritten.
 pub(super) struct ExpectedContents {
     path: PathBuf,
     file: Arc<File>,
-    /// The valid range of the count in the file's header: from its value at the last check to the
-    /// highest value that this node has committed, which a checkpoint may copy into the file.
+    /// The valid range of the count of applied entries in the file's header: from its value at the last
+    /// check to the highest value that this node has committed, which a checkpoint may copy into the
+    /// file.
     counts: Mutex<(u32, u32)>,
 }
 
 impl ExpectedContents {
-    /// For a database that `connection` has just opened.
+    /// Takes the valid range from a database that `connection` has just opened.
     pub(super) fn new(path: &Path, file: &Arc<File>, connection: &Connection) -> Self {
         // An error is ignored here: the next read of the database reports it.
         let lowest = wal_matches_database::count_in_file(file)
@@ -55,7 +56,7 @@ impl ExpectedContents {
         }
     }
 
-    /// Accepts `count` from now on: the writer is about to commit it.
+    /// Makes `count` the highest valid count, because the writer is about to commit it.
     pub(super) fn allow(&self, count: u32) {
         self.counts.lock().1 = count;
     }
@@ -80,8 +81,8 @@ impl ExpectedContents {
         Err(StorageError::Overwritten(self.path.clone()))
     }
 
-    /// Fails if the file was overwritten in either way, or if corruption hides its position. `applied` is
-    /// the last entry that this node has applied to the database.
+    /// Fails if the file was overwritten, with or without SQLite, or if a corrupt index hides the record
+    /// of its last applied entry. `applied` is the last entry that this node has applied to the database.
     pub(super) fn check(
         &self,
         connection: &Connection,
@@ -96,7 +97,8 @@ impl ExpectedContents {
         }
     }
 
-    /// Why a search for the last applied entry does not find `applied`.
+    /// The error for a lookup of the last applied entry that did not return `applied`. If the table
+    /// itself has `applied`, the index is corrupt. Otherwise the file was overwritten.
     fn other_position(&self, connection: &Connection, applied: Option<LogId>) -> StorageError {
         // This scan does not use the index.
         let in_table = sqlite::metadata(connection).map(Metadata::new);
@@ -109,8 +111,9 @@ impl ExpectedContents {
 }
 
 impl SharedDatabase {
-    /// Fails if the header that `connection` has read last disagrees with the writer about page checksums.
-    /// The writer would put them over data.
+    /// Fails if the database header, as `connection` last read it, disagrees with the writer about
+    /// whether pages have reserved bytes for a checksum. The writer could otherwise write checksums over
+    /// data.
     pub(super) fn require_same_page_layout(
         &self,
         connection: &Connection,
@@ -122,17 +125,20 @@ impl SharedDatabase {
         Ok(())
     }
 
-    /// Looks for a restore on pages that the writer refuses, because they have no checksums yet. The caller
-    /// holds the writer. Other errors are left to the next read or write.
+    /// Fails if another program has restored a different database through SQLite. The restored pages have
+    /// no valid checksums, so the writer cannot read them, and this check uses a connection that ignores
+    /// page checksums. Other errors are left to the next read or write. The caller holds the writer's
+    /// lock.
     pub(super) fn require_no_restore(&self, applied: Option<LogId>) -> Result<(), StorageError> {
         let Ok(connection) = sqlite::open(&self.path, Access::Read) else {
             return Ok(());
         };
-        // This fails if it was corruption that has changed the number of reserved bytes.
+        // `verify_reads` fails if corruption, not a restore, has changed the number of reserved bytes.
         if checked_pages::verify_reads(&connection, c"main", OnMismatch::Ignore).is_ok() {
             self.require_same_page_layout(&connection)?;
         }
-        // A whole checksum repeats the position, so corruption has not changed that either.
+        // The row checksum's record repeats the last applied entry. If that record still covers all rows,
+        // the two agree, so a restore has changed the position, not corruption.
         if let Ok(Ok(found)) = sqlite::metadata(&connection).map(Metadata::new)
             && found.last_applied != applied
             && found.checksum().coverage == Coverage::Whole

@@ -1,12 +1,13 @@
-//! Decides which pages may be used.
+//! Decides what happens when a page has a wrong checksum (a *failed* page).
 //!
-//! Other programs may write the database, and they keep no page checksums. So the work that has met a page
-//! with a wrong checksum waits while all rows are checked. If they are intact, the pages that the check has
-//! read get new checksums, and the work is repeated. Otherwise it fails, and so does all later work that
-//! needs such a page.
+//! A failed page need not be corrupt: other programs may write to the database, and they do not update
+//! page checksums. So an operation that meets a failed page waits while all rows are checked against the
+//! row checksum. If the rows are intact, the pages that the check has read get new checksums, and the
+//! operation is retried. Otherwise the operation fails, and so does every later operation that needs a
+//! failed page.
 //!
-//! An outdated page has a valid checksum. So if the data is corrupt although no page has failed, any page
-//! may be the wrong one, and all work fails, also after a restart.
+//! An outdated page, as left by a lost write, has a valid checksum. So if the data is corrupt although no
+//! page has failed, any page may be the wrong one. Then all operations fail, even after a restart.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,24 +20,26 @@ use crate::rows::read_error::SourceError;
 use crate::sqlite::vfs::checked_pages;
 use crate::store::{Fault, StorageError};
 
-/// A checkpoint can bring in more of another program's pages after a renewal. But if the same work still
-/// fails after so many, the disk does not keep what is written.
+/// How often one operation is retried after page checksums were renewed. One renewal may not be enough,
+/// because a checkpoint can bring in more of another program's pages. If the operation still fails after
+/// this many, the disk is not keeping what is written.
 const MAX_RENEWALS: u32 = 16;
 
 thread_local! {
     static WAITING: Cell<Waiting> = const { Cell::new(Waiting::Allowed) };
 }
 
-/// Whether this thread waits for a check of the rows.
+/// Whether this thread may wait for a check of all rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Waiting {
     Allowed,
     Forbidden,
-    /// It is forbidden, and some work has failed for that reason.
+    /// Waiting is forbidden, and an operation has failed because it would have had to wait.
     Needed,
 }
 
-/// Runs a `read` of any backend. `None` if it would have to wait for a check of all rows.
+/// Runs `read`, on any backend, without waiting for a check of all rows. Returns `None` if the read met a
+/// failed page and needs that check.
 pub(crate) fn without_row_check<T>(
     read: impl FnOnce() -> Result<T, StorageError>,
 ) -> Result<Option<T>, StorageError> {
@@ -48,21 +51,24 @@ pub(crate) fn without_row_check<T>(
     result.map(Some)
 }
 
-/// What is wrong with the rows, and which pages that rules out.
+/// What is wrong with the rows, and which pages are unusable as a result.
 #[derive(Clone)]
 enum Corruption {
+    /// The failed pages explain the corruption. Pages with a valid checksum are still used.
     InFailedPages(String),
+    /// No page has failed, so any page may be wrong, and none is used.
     Anywhere(String),
 }
 
-/// Lets all work that meets a failed page share one check of the rows.
+/// Lets all operations that meet a failed page share one check of the rows.
 #[derive(Default)]
 pub(super) struct RowCheck {
     /// Held during a check.
     turn: Mutex<()>,
-    /// How often the rows were found intact.
+    /// How often the rows were found intact. A thread compares this count before and after an operation,
+    /// to learn whether a check has passed meanwhile.
     passes: AtomicU64,
-    /// Stays until a check passes or the file is replaced.
+    /// The known corruption. It stays until a check passes or the file is replaced.
     found: Mutex<Option<Corruption>>,
 }
 
@@ -84,7 +90,8 @@ impl RowCheck {
 }
 
 impl SharedDatabase {
-    /// The rows are intact, accepted or replaced.
+    /// Clears the known corruption, because the rows were found intact, accepted by an operator, or
+    /// replaced.
     pub(super) fn trust_rows(&self) {
         let mut found = self.row_check.found.lock();
         *found = None;
@@ -92,8 +99,9 @@ impl SharedDatabase {
         self.row_check.passes.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Rules out all pages, unless `defect` is outdated because there are more than `passes` by now.
-    /// Returns the error to report.
+    /// Marks all pages as unusable because of `defect`, and returns the error to report. `passes` is the
+    /// count of passed checks from before the defect was found. If a check has passed since, the defect
+    /// is outdated and nothing is marked.
     pub(super) fn distrust_rows(&self, defect: &str, passes: u64) -> StorageError {
         let mut found = self.row_check.found.lock();
         if self.row_check.passes() != passes {
@@ -111,8 +119,9 @@ impl SharedDatabase {
         SourceError::wrong_rows(&self.path, cause).into()
     }
 
-    /// For a database that may have outdated pages. If it has, it still opens, so that the node can report
-    /// the corruption and be repaired.
+    /// Checks all rows at a start, because the database may have outdated pages. Corruption is recorded
+    /// but not returned: the database still opens, so that the node can report the corruption and be
+    /// repaired.
     pub(super) fn check_rows_before_use(&self) -> Result<(), StorageError> {
         tracing::info!(
             target: "aspen::store::sqlite",
@@ -135,7 +144,8 @@ impl SharedDatabase {
         self.on_intact_pages(|| self.pool.read(&work))
     }
 
-    /// Runs `work`, which must have no effect if it fails. The caller must hold neither the writer nor a
+    /// Runs `work`. If it meets a failed page, checks all rows and retries, as the module describes. So
+    /// `work` must have no effect when it fails. The caller must hold neither the writer's lock nor a
     /// connection of the pool.
     pub(super) fn on_intact_pages<T>(
         &self,
@@ -175,8 +185,8 @@ impl SharedDatabase {
         }
     }
 
-    /// What is wrong with the rows. Checks them, unless that is known, or a check has passed since there
-    /// were so many `passes`.
+    /// Checks all rows, and returns their defect; `None` if they are intact. Skips the check if a defect
+    /// is already known, or if another check has passed since the count of passed checks was `passes`.
     fn check_rows_since(&self, passes: u64) -> Result<Option<String>, StorageError> {
         let check = &self.row_check;
         let _turn = check.turn.lock();

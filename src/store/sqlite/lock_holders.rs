@@ -31,8 +31,9 @@ pub(crate) fn require_unused(path: &Path) -> Result<(), StorageError> {
 }
 
 /// Fails if another process has the database `file` open, even without a transaction. A sandbox may hide
-/// that process in `/proc`, but not its lock. Only the exchange itself notices a hidden process that has
-/// not read yet.
+/// that process in `/proc`, but the process's lock is still visible. A hidden process that has not read
+/// yet holds no lock. Only the check in `SharedDatabase::exchange`, which takes a file lease, notices
+/// such a process.
 pub(super) fn require_no_other_user(path: &Path, file: &File) -> Result<(), StorageError> {
     let mut processes = with_descriptor_of(path, file);
     let locker = locker_of(file);
@@ -48,7 +49,7 @@ pub(super) fn require_no_other_user(path: &Path, file: &File) -> Result<(), Stor
     Err(in_use(path, processes))
 }
 
-/// The error for a database that `processes` have open; there are none if they are not known.
+/// The error for a database that `processes` have open. The set is empty if the processes are unknown.
 pub(super) fn in_use(path: &Path, processes: BTreeSet<u32>) -> StorageError {
     StorageError::InUse {
         path: path.to_owned(),
@@ -63,7 +64,7 @@ fn locker_of(file: &File) -> Option<i32> {
     (i32::from(lock.l_type) != F_UNLCK).then_some(lock.l_pid)
 }
 
-/// The other processes that have `file` open, of those that this process may inspect.
+/// The other processes that have `file` open, among the processes that this one may inspect.
 #[allow(clippy::disallowed_methods)] // the kernel makes these links
 fn with_descriptor_of(path: &Path, file: &File) -> BTreeSet<u32> {
     let identity = |it: std::fs::Metadata| (it.dev(), it.ino());
@@ -72,7 +73,7 @@ fn with_descriptor_of(path: &Path, file: &File) -> BTreeSet<u32> {
     };
     let users = processes.flatten().filter(|process| {
         let is_database = |open: FDInfo| {
-            // The name comes first, because a look at any other file might wait for a dead mount.
+            // Compare the name first, because a `stat` of an unrelated file might hang on a dead mount.
             let link = format!("/proc/{}/fd/{}", process.pid, open.fd);
             matches!(open.target, FDTarget::Path(it) if it.file_name() == path.file_name())
                 && std::fs::metadata(link).is_ok_and(|it| identity(it) == own)

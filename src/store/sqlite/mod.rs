@@ -1,5 +1,22 @@
-//! The state machine in SQLite: one connection that writes, a pool that reads, one that
-//! checkpoints, and one for each snapshot or digest being made.
+//! The SQLite backend.
+//!
+//! The database is in WAL mode, so reads and writes do not block each other. One connection writes, a
+//! pool of connections reads, a thread checkpoints with its own connection, and each snapshot or digest
+//! opens one more. A commit does not wait for the disk, because the Raft log already has its entries.
+//! Other programs, such as the `sqlite3` shell, may use the database while the node runs, and several
+//! submodules deal with what those programs can do.
+//!
+//! - `write`: the connection that applies entries.
+//! - `pool`, `read`: the read connections, and their queries.
+//! - `read_view`: reads all data in one transaction, for a digest or a scrub.
+//! - `checkpoint`: keeps the write-ahead log short.
+//! - `wal_monitor`: tracks the length of the write-ahead log, and wakes the checkpointing thread.
+//! - `copy`: copies the live data, for a snapshot or a compaction.
+//! - `snapshot`: replaces the database with a snapshot or a compacted copy.
+//! - `failed_pages`: handles pages whose checksum is wrong.
+//! - `applied_file`: detects at a start that the write-ahead log has lost commits.
+//! - `detect_overwrite`: detects that another program has overwritten the database.
+//! - `lock_holders`: names the other processes that use the database.
 //!
 //! Invariants:
 //!
@@ -80,7 +97,7 @@ const THROTTLE_FACTOR: u64 = 6;
 /// The longest pause before a batch. The write-ahead log then grows by about 10 MB a second.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a check of the file's content waits for the writer.
+/// How long `require_own_content` waits for the writer's lock before it skips its check.
 const WRITER_WAIT: Duration = Duration::from_millis(100);
 
 /// An open database. Dropping it closes the database and ends the thread that checkpoints.
@@ -99,7 +116,8 @@ struct SharedDatabase {
     pool: Pool,
     applied: RwLock<Applied>,
     applied_file: AppliedFile,
-    /// As the writer has found it, for those who must not wait for the writer.
+    /// A copy of the writer's field of the same name, for callers that must not wait for the writer's
+    /// lock.
     has_page_checksums: AtomicBool,
     row_check: RowCheck,
     /// Locked for reading while a snapshot or a digest is made. Locked for writing while the file
@@ -254,7 +272,7 @@ impl SharedDatabase {
     fn close_and_join(&self, thread: Option<JoinHandle<()>>) -> Result<(), StorageError> {
         let closed = self.close();
         if let Some(thread) = thread {
-            // A panic in it was reported when it happened.
+            // A panic of that thread was already reported when it happened.
             let _ = thread.join();
         }
         closed
@@ -377,7 +395,7 @@ impl backend::BackendFile for SqliteBackend {
         let [log, ..] = names::sqlite_companions(&database.path);
         match durable::open(&log) {
             Ok(file) => SharedDatabase::sync(&file, &log),
-            // Closed, or exchanged for a snapshot: all data is in the database.
+            // Without a write-ahead log, all data is in the database, which was closed or just replaced.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(source) => return Err(StorageError::File { path: log, source }),
         }
@@ -436,7 +454,7 @@ impl backend::BackendWal for SqliteBackend {
 
     fn require_own_content(&self) -> Result<(), StorageError> {
         assert_may_wait();
-        // If the writer stays locked, skip the check: `apply` makes it before every commit.
+        // If the writer stays locked, skip the check: the writer repeats it in every transaction.
         let writer = self.database.writer.try_lock_for(WRITER_WAIT);
         let Some(writer) = writer.as_deref().and_then(Option::as_ref) else {
             return Ok(());
@@ -493,8 +511,10 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     )
 }
 
-/// A node must start and scrub even if these pages fail, or it could neither repair itself nor accept an
-/// operator's edit. The start compares the metadata with the Raft log, and a scrub with the rows' checksum.
+/// Reads the metadata without verifying page checksums. A node must be able to start and scrub even if
+/// the metadata's pages have wrong checksums, or it could neither repair itself nor accept an operator's
+/// edit. The result is checked in other ways: a start compares it with the Raft log, and a scrub with the
+/// row checksum.
 fn unverified_metadata(path: &Path) -> Result<Metadata, StorageError> {
     let records = sqlite::metadata(&sqlite::open(path, Access::Read)?);
     Ok(Metadata::new(records.map_err(|source| {

@@ -34,8 +34,7 @@ struct PoolState {
 }
 
 impl Pool {
-    /// # Errors
-    /// When the file cannot be read.
+    /// Opens `size` read connections to the database at `path`, but at least one.
     pub(crate) fn new(path: &Path, size: u32) -> Result<Self, StorageError> {
         let size = size.max(1);
         let state = PoolState {

@@ -1,4 +1,5 @@
-//! Reads of keys, each in one transaction.
+//! The queries of the read connections: values, pages and records of idempotent writes. Each read is one
+//! transaction.
 
 use std::ops::Bound;
 
@@ -32,7 +33,8 @@ pub(super) fn run(connection: &Connection, query: Query<'_>) -> rusqlite::Result
     })
 }
 
-/// Reads only the index of the keys, so the size of the values does not matter.
+/// Reads a page with empty values. It uses only the index of the keys, so the size of the values does not
+/// matter.
 pub(super) fn keys(connection: &Connection, range: &Range) -> rusqlite::Result<QueryResult> {
     in_read_transaction(connection, || {
         Ok(QueryResult {
@@ -75,7 +77,7 @@ pub(super) fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, Idempote
     Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }
 
-/// `value` is the SQL expression for the value of a pair.
+/// Reads a page. `value` is the SQL expression that is selected as each pair's value.
 fn scan(connection: &Connection, range: &Range, value: &'static str) -> rusqlite::Result<PairPage> {
     let (comparison, start) = match Collector::start(range) {
         Bound::Excluded(start) => (">", start),

@@ -2,9 +2,10 @@
 //!
 //! While that transaction is open, the write-ahead log cannot be reset, and grows.
 //!
-//! A view also reads pages whose checksum is wrong, because each of its users checks the rows. No checkpoint
-//! overwrites a page that it has read from the database, and no commit one in the write-ahead log. So it can
-//! renew those checksums without a race.
+//! A view also reads pages whose checksum is wrong, because every user of a view checks the rows against
+//! the row checksum. While the view is open, no checkpoint overwrites a page that the view has read from
+//! the database, and no commit overwrites a page that it has read from the write-ahead log. So the view
+//! can renew the checksums of those pages without a race.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +29,8 @@ use crate::store::{Fault, StorageError};
 use crate::telemetry::Chain;
 
 impl SharedDatabase {
-    /// If `work` finds corruption, the pages that it has read decide which ones may still be used.
+    /// Runs `work` on a view, and records any corruption that it finds. If the view has met a failed
+    /// page, only failed pages become unusable. Otherwise all pages do: see `failed_pages`.
     pub(super) fn with_view<T>(
         &self,
         work: impl FnOnce(&SqliteView<'_>) -> Result<T, StorageError>,
@@ -37,7 +39,7 @@ impl SharedDatabase {
         vfs::take_failed_read();
         self.with_plain_view(|view| {
             work(view).map_err(|error| match error.fault() {
-                // An interrupted read proves nothing.
+                // A stop request cuts the read short, so its error must not be taken for corruption.
                 _ if self.stop.load(Ordering::Relaxed) => StorageError::Closed,
                 Some(Fault::Corruption(defect)) if view.has_met_failed_page() => {
                     self.row_check.blame_failed_pages(defect);
@@ -49,12 +51,14 @@ impl SharedDatabase {
         })
     }
 
+    /// Runs `work` on a view, and leaves it to the caller to record corruption.
     pub(super) fn with_plain_view<T>(
         &self,
         work: impl FnOnce(&SqliteView<'_>) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        // While the connection is open, no other thread may exchange the file, or close a
-        // descriptor of it: that would drop SQLite's locks. A write within a view may need a second one.
+        // While the connection is open, no other thread may exchange the file or close a descriptor of
+        // the file, which would drop SQLite's locks. The lock is taken recursively, because a write
+        // within a view may need a second view to check the rows.
         let _blocks_install = self.snapshots.read_recursive();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
@@ -85,7 +89,8 @@ impl SharedDatabase {
         })
     }
 
-    /// The node's other connections have read the schema long ago, and do not notice its corruption.
+    /// Opens a new read connection, and fails if the schema is corrupt. The node's other connections
+    /// cached the schema when they were opened, and do not notice later corruption of it.
     pub(super) fn connect_and_check_schema(&self) -> Result<Connection, StorageError> {
         let connection = sqlite::open(&self.path, Access::Read)?;
         match schema::corrupt_object(&connection) {
@@ -99,6 +104,7 @@ impl SharedDatabase {
 pub(super) struct SqliteView<'a> {
     reader: SqliteReader,
     database: &'a SharedDatabase,
+    /// The node's last applied entry just before the view was taken.
     applied_before: Option<LogId>,
 }
 
@@ -120,7 +126,7 @@ impl ReadView for SqliteView<'_> {
         direct.is_some_and(|direct| page_cache::drop_stale(&cached, &direct, stopped))
     }
 
-    /// The table, the index, and both together.
+    /// A scrub visits each pair three times: twice to compare the table with its index, and once to scan.
     fn steps(&self) -> Result<u64, StorageError> {
         Ok(3 * self.reader.rows().map_err(SourceError::from)?)
     }
@@ -170,7 +176,8 @@ impl ReadView for SqliteView<'_> {
 }
 
 impl SqliteView<'_> {
-    /// The checks of a scrub, without its digests, which need the rows in key order.
+    /// Checks the structure and the row checksum, and then renews wrong page checksums. This is a scrub
+    /// without the digests, which would need the rows in key order.
     pub(super) fn check_rows_and_renew(&self) -> Result<(), StorageError> {
         let path = &self.database.path;
         durable::test_pause_point("check rows", path);
@@ -195,7 +202,9 @@ impl SqliteView<'_> {
             || !checked_pages::take_mismatches(self.reader.connection()).is_empty()
     }
 
-    /// With a corrupt position, the file looks like one that has no checksum of its rows, and any rows pass.
+    /// Fails unless the row checksum or the node's memory confirms the file's last applied entry. With a
+    /// corrupt position, the file looks like one without a row checksum, and any rows would pass the
+    /// check.
     fn require_own_position(&self, metadata: &Metadata) -> Result<(), StorageError> {
         // A commit and its update of `applied` happen under this lock.
         let _writer = self.database.writer.lock();

@@ -1,12 +1,12 @@
 //! Exchanges the database for a snapshot or a compacted copy, in this order:
 //!
-//! 1. Carry the record of the migration over into the new file, and sync it. The database in use is
+//! 1. Copy this node's migration records into the new file, and sync that file. The database in use is
 //!    not changed yet.
 //! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a write-ahead log
 //!    that is left beside the new database**. Close the database, and remove its other files.
-//! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
-//!    another program has put one in its place, that one stays, and the node ends.
+//! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced. If
+//!    another program has put a different file at the path, that file stays, and the node exits.
 //! 5. Open the file that now has the name, and resume checkpoints, writer and readers.
 //!
 //! A crash is safe at any point: the write-ahead log is empty before it is removed, and the new
@@ -32,8 +32,8 @@ use crate::fs::{durable, names, open_elsewhere};
 use crate::sqlite;
 use crate::store::{Applied, StorageError, snapshot_file};
 
-/// How long an exchange is tried while another program has the database open. Many have it only for
-/// a moment, such as a child process between `fork` and `exec`.
+/// How long an exchange is retried while another program has the database open. Many programs have it
+/// open only for a moment, such as a child process between `fork` and `exec`.
 const EXCHANGE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two attempts. Reads go on during the pause, and wait during an attempt. An
 /// attempt is long only if the other program is in a transaction.
@@ -46,7 +46,8 @@ impl SharedDatabase {
         self.wait_until_unused()?;
         self.copy_migration_records(from)?;
         self.replace_with(from, || Ok(applied.clone()))?;
-        // `from` is a temporary name: if this fails, the next start removes the former database.
+        // `from` is a temporary name, which may hold the old database. If the removal fails, the next
+        // start removes that file.
         let _ = durable::remove(from);
         Ok(applied)
     }
@@ -67,9 +68,9 @@ impl SharedDatabase {
         lock_holders::require_no_other_user(&self.path, &*file.ok_or(StorageError::Closed)?)
     }
 
-    /// Steps 2 to 5. `finish` runs while no entry is applied, maybe more than once. It leaves the
-    /// file at `from` durable and closed, and returns what that file has applied. Afterwards, `from` names
-    /// the former database, if the file system can exchange two names.
+    /// Steps 2 to 5. `finish` runs while the writer is locked, and again on each retry. It must leave the
+    /// file at `from` durable and closed, and return what that file has applied. Afterwards, `from` names
+    /// the old database, if the file system can swap two names.
     pub(super) fn replace_with(
         &self,
         from: &Path,
@@ -116,7 +117,8 @@ impl SharedDatabase {
         } else {
             self.reopen(&mut checkpointer, &mut writer)
         };
-        // No caller could repeat this step, so it waits for space here.
+        // No caller could retry the reopening, so on a full disk this loop frees the old file and waits
+        // for space.
         while reopened.as_ref().is_err_and(StorageError::is_full)
             && !self.stop.load(Ordering::Relaxed)
         {
@@ -134,7 +136,8 @@ impl SharedDatabase {
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = match self.read(migration_records) {
-            // The snapshot may be the remedy for this corruption, which need not be in these records.
+            // The snapshot may be the remedy for this corruption, so the installation must go on. The
+            // migration records themselves may be intact, so try to read them anyway.
             Err(error) if error.corruption().is_some() => {
                 self.pool.read(migration_records).unwrap_or_default()
             }
@@ -184,7 +187,8 @@ impl SharedDatabase {
         match blocked.map_err(|source| self.checkpoint_failed(source)) {
             Ok(false) => {}
             Ok(true) => return Err(self.pinned_error()),
-            // A file that has lost its end takes no checkpoint, and the new one is its remedy.
+            // A truncated database cannot be checkpointed. Go on, because the new file replaces the
+            // corrupt one.
             Err(error) if error.corruption().is_some() => {}
             Err(error) => return Err(error),
         }
@@ -204,7 +208,7 @@ impl SharedDatabase {
             durable::remove(&companion)?;
         }
         durable::fsync_parent(&self.path)?;
-        // A program may have come during the sync.
+        // Another program may have opened the database during the sync.
         require_unused()?;
         if !old.replace(&self.path, from)? {
             return Err(StorageError::Replaced(self.path.clone()));
@@ -226,7 +230,7 @@ impl SharedDatabase {
     }
 }
 
-/// Repeats `work` for [`EXCHANGE_TIME`] while another program is in its way.
+/// Retries `work` for up to [`EXCHANGE_TIME`] while it fails because the database is locked or in use.
 fn retry_while_used(
     mut work: impl FnMut() -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {

@@ -75,8 +75,8 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
     assert_eq!((held.pairs.rows, held.idempotency.rows), (1, 1));
 }
 
-/// Between two transactions a power cut could leave one of them: an entry would be
-/// applied twice, or never.
+/// With two transactions, a power cut could keep only one of them: an entry would be applied twice, or
+/// never.
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
@@ -148,7 +148,7 @@ fn a_checkpoint_empties_the_wal_and_reports_what_it_moved() {
     assert_eq!(store.checkpoint().unwrap().unwrap().wal_bytes_after, 0);
 }
 
-/// The client of a write waits for them.
+/// The client of a write waits while these pages are written, so their number matters.
 #[test]
 fn a_new_value_adds_its_page_and_those_of_the_count_and_the_position_to_the_log() {
     let (_dir, store) = fixture(LARGE_THRESHOLD);
@@ -240,7 +240,7 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
     assert!(store.pause().is_zero(), "a reader may be there for days");
 }
 
-/// A checkpoint blamed another process, and the log grew without a bound.
+/// Otherwise a checkpoint would blame another process, and the write-ahead log would grow without bound.
 #[test]
 fn a_digest_holds_the_log_as_a_copy_does() {
     let (_dir, store) = fixture(16 << 10);
@@ -334,7 +334,8 @@ fn a_snapshot_that_a_lock_of_others_keeps_out_is_installed_afterwards() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
     let snapshot = snapshot_in(&dir);
     let path = dir.path().join("state-machine.db");
-    // It has no lock and no log yet. It would find the new log, and move that into the old file.
+    // This connection has no lock and no write-ahead log yet. It would find the new database's log, and
+    // checkpoint that log into the old file.
     let unused = Connection::open(&path).unwrap();
     let kept_out = store.install_snapshot(&snapshot).unwrap_err();
     assert!(kept_out.locked().is_some(), "{kept_out}");

@@ -8,9 +8,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::store::disk_reserve::Pages;
 
-/// The checkpointing thread is woken each time the log has grown by this much, and sends the new
-/// part to the disk. The Raft log's next sync waits for that part, so it is short. With half as much,
-/// the many small writes cost a single connection more than they spare it.
+/// The checkpointing thread is woken each time the log has grown by this much, and starts the writeback
+/// of the new part. The Raft log's next sync waits for that writeback, so the step is small. With half
+/// this step, the many small disk writes cost a single client more time than the shorter waits save.
 const STEP_BYTES: u64 = 128 << 10;
 
 /// The length of the write-ahead log as of the last commit.
@@ -19,7 +19,7 @@ pub(super) struct WalMonitor {
     page_bytes: AtomicU64,
     /// Pages in the log, whether or not they are in the database as well.
     pages: AtomicU64,
-    /// The number of all pages of the database, and of its unused ones.
+    /// The database's total number of pages, and its number of free pages.
     database_pages: Mutex<(u32, u32)>,
     /// The number of commits so far. While it does not change, the node is idle.
     commits: AtomicU64,

@@ -48,9 +48,10 @@ pub(super) struct SqliteWriter {
     /// Closed after every connection of this process: closing any descriptor of
     /// the file drops the locks that they hold on it.
     pub(super) database: Arc<File>,
-    /// Reads past the page cache, where the file system can. It is closed like `database`.
+    /// A descriptor that bypasses the page cache; `None` if the file system does not support that. Like
+    /// `database`, it must be closed after every connection.
     pub(super) direct: Option<Arc<File>>,
-    /// Also holds `database`, so it too must be dropped after the connections.
+    /// Holds a reference to `database`, so this field too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
     pub(super) has_page_checksums: bool,
     wal_monitor: Arc<WalMonitor>,
@@ -90,7 +91,8 @@ impl SqliteWriter {
             })?;
         }
         let expected = Arc::new(ExpectedContents::new(path, &database, &connection));
-        // Only now, so that a file that another program has written can be opened, and then be checked.
+        // Verify page checksums only from here on. A database that another program has written has wrong
+        // page checksums, and must still open so that its rows can be checked.
         let verified = checked_pages::verify_reads(&connection, c"main", OnMismatch::Fail);
         let mut writer = Self {
             has_page_checksums: verified.map_err(sqlite_error)?,
@@ -113,10 +115,10 @@ impl SqliteWriter {
         Ok(writer)
     }
 
-    /// Does `work` in one transaction. `last_applied` is the last
-    /// entry that was applied so far. The inner error means that another program has overwritten
-    /// the file, or that corruption hides that entry. After any error, the transaction has changed
-    /// nothing, and the connection can be used again.
+    /// Does `work` in one transaction, after checking that the database still has `last_applied` as its
+    /// last applied entry. The inner error comes from that check: another program has overwritten the
+    /// file, or corruption hides that entry. After any error, the transaction has changed nothing, and
+    /// the connection can be used again.
     pub(super) fn transaction<T>(
         &self,
         last_applied: Option<LogId>,
@@ -128,7 +130,8 @@ impl SqliteWriter {
             if let Err(overwritten) = self.expected.check(&self.connection, last_applied) {
                 return Ok(Err(overwritten));
             }
-            // That check ignores a failed read, after which SQLite may have ended the transaction.
+            // The check ignores a failed read, but SQLite may have rolled back the transaction because of
+            // it. Without a new transaction, each row would be committed on its own.
             if self.connection.is_autocommit() {
                 run("BEGIN IMMEDIATE")?;
             }
@@ -174,7 +177,7 @@ pub(super) fn apply_rows(
     running_checksum::commit(&mut Statements::prepare(connection)?, entries, records)
 }
 
-/// The number of all pages of the database, and of its unused ones.
+/// The database's total number of pages, and its number of free pages.
 fn count_pages(connection: &Connection) -> rusqlite::Result<(u32, u32)> {
     let count = |sql| {
         connection
@@ -220,6 +223,7 @@ fn invalidate_index(index: &File) -> std::io::Result<bool> {
 /// The capacity of the writer's statement cache: its own statements and those of idempotent writes.
 const STATEMENT_CACHE_CAPACITY: usize = 32;
 
+/// The prepared statements through which `apply` reads and changes rows in an open transaction.
 pub(crate) struct Statements<'a> {
     connection: &'a Connection,
     get: CachedStatement<'a>,

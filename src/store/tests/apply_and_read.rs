@@ -102,7 +102,7 @@ fn long_values_are_read_some_at_a_time() {
     }
 }
 
-/// The next page could not be asked for: its request named a key that no head of a request holds.
+/// A client could not ask for the next page, because such a key does not fit into the head of a request.
 #[test]
 fn a_page_does_not_end_with_a_key_that_is_too_long_to_be_named() {
     for fixture in Fixture::all() {
@@ -302,7 +302,7 @@ fn sizes_are_those_of_the_files() {
     }
 }
 
-/// Two leaders may each have proposed one; all nodes have to end with the same.
+/// Two leaders may each have proposed an ID, and all nodes must end up with the same one.
 #[test]
 fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster_begins() {
     let name = |index, cluster: &str, anew| {
@@ -340,7 +340,7 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
     }
 }
 
-/// A level that sank would have a release write what another member does not read.
+/// If the level could fall, one release could write what another member cannot read.
 #[test]
 fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_open_the_data() {
     let raise = |index, level| entry(index, Request::Level { level });

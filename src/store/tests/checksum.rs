@@ -1,4 +1,4 @@
-//! The running checksum follows every change, and every read of all rows is held against it.
+//! The row checksum follows every change, and every read of all rows is compared with it.
 
 use std::sync::atomic::AtomicBool;
 

@@ -35,7 +35,7 @@ fn a_repetition_changes_nothing_and_returns_the_first_outcome() {
     for mut fixture in Fixture::all() {
         let first = fixture.store.apply(&[
             once(1, "set", put("a", "1")),
-            // In the same batch, as in one to come.
+            // A repetition in the same batch is treated like one in a later batch.
             once(2, "set", put("a", "1")),
             once(3, "swap", swap("a", Some("1"), "2")),
             once(4, "lost", swap("a", Some("1"), "3")),

@@ -1,4 +1,4 @@
-//! The live backend switches only to a copy that has applied what it has.
+//! A live migration switches only to a copy that has applied the same entries with the same results.
 
 use super::*;
 use crate::fs::lock::LockedDir;
@@ -8,8 +8,8 @@ use crate::migration::live::{self, StorageToOpen};
 use crate::migration::progress::{Control, NoObserver};
 use crate::store::{CatchUp, StateMachine};
 
-/// Closes a fixture on redb, and serves its file. The function copies the file, and switches to the
-/// copy with the entries of a log.
+/// Closes a redb fixture, and serves its file as the source of a live migration. The returned function
+/// copies the file, lets the copy catch up with the given entries, and switches to the copy.
 pub(super) fn serve_live(
     fixture: &Fixture,
 ) -> (

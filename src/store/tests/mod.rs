@@ -95,7 +95,7 @@ pub(super) fn file(backend: Backend, dir: &Path) -> PathBuf {
     })
 }
 
-/// Makes an empty one, as a fresh start does.
+/// Creates an empty state machine file, as a fresh start does.
 pub(super) fn make(backend: Backend, path: &Path) {
     match backend {
         Backend::Sqlite => build::create_empty(path).unwrap(),
@@ -136,7 +136,7 @@ pub(super) fn set(index: u64, key: &str, value: &str) -> Entry {
     entry(index, Request::Set { key, value })
 }
 
-/// `change`, once under `key`.
+/// An entry with `change` as an idempotent write, under the idempotency key `key`.
 pub(super) fn once(index: u64, key: &str, change: Plain) -> Entry {
     let once = Idempotent::new(key.to_owned(), change).unwrap();
     entry(index, Request::Idempotent(Box::new(once)))

@@ -254,7 +254,7 @@ proptest! {
             }
         };
 
-        // The live backend: some batches are in its source, and some come after its switch.
+        // A live migration: some batches are in its source, and some come after its switch.
         let (fixture, mut model) = (Fixture::new(Backend::Redb), Model::default());
         let (old, new) = batches.split_at(batches.len() / 3);
         let (during, afterwards) = new.split_at(new.len() - new.len() / 4);

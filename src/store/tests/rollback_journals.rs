@@ -50,13 +50,13 @@ fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
         let snapshot = arrive();
         let [_, _, journal] = sqlite_companions(&snapshot);
         std::fs::write(journal, journal_of_another(&snapshot)).unwrap();
-        // In the order in which the node does it (`raft/network/snapshot.rs`).
+        // The same order as on a node that receives a snapshot.
         let inspected = inspect_snapshot(&snapshot);
         let installed = inspected.and_then(|_| fixture.store.install_snapshot(&snapshot));
         discard_snapshot(&snapshot).unwrap();
         let wanted = if installed.is_ok() { &sent } else { &before };
         assert!(contents(&fixture.store) == *wanted, "{:?}", fixture.backend);
-        // Where it was refused, it is sent again.
+        // A snapshot that was refused is sent again.
         fixture.store.install_snapshot(&arrive()).unwrap();
         assert!(contents(&fixture.store) == sent, "{:?}", fixture.backend);
     }

@@ -167,7 +167,7 @@ fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
         for snapshot in &snapshots {
             other.store.write_snapshot(snapshot).unwrap();
         }
-        // Only from then on does one in memory have a file.
+        // The memory backend has a file only after it has installed a snapshot.
         fixture.store.install_snapshot(&snapshots[0]).unwrap();
         let path = super::file(fixture.backend, fixture.dir.path());
         let theirs = fixture.dir.path().join("theirs");

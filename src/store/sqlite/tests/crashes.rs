@@ -4,8 +4,9 @@ use std::process::Command;
 
 use super::*;
 
-/// A checkpoint's pages may never have reached the disk, although the index says so: the process
-/// died of that. The index outlives it while another program has the database open.
+/// If the process died of a failed sync, a checkpoint's pages may never have reached the disk, although
+/// the write-ahead log's index says that they did. The index outlives the process while another program
+/// has the database open.
 #[test]
 fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_copied() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
@@ -118,8 +119,7 @@ fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
     assert_eq!(rows(&left, "lost%"), 0);
 }
 
-/// By this the next start knows whether the database beside the log is the one that it goes on
-/// from.
+/// This note tells the next start whether the write-ahead log continues the database beside it.
 #[test]
 fn each_log_begins_with_a_note_of_what_was_applied_before_it() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
