@@ -22,20 +22,24 @@ use crate::store::disk_reserve::SpaceAccount;
 /// The handles that most parts of a running node need; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Context {
-    /// This node.
+    /// This node's ID.
     pub(super) id: u64,
     pub(super) log: Log,
     pub(super) state_machine: Arc<StateMachine>,
     pub(super) shared: Arc<SharedState>,
+    /// The free space in the data directory, and the claims of writes on that space.
     pub(super) space: Arc<SpaceAccount>,
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) peer_listen: SocketAddr,
+    /// Decides whether a write may enter the log.
     pub(super) gate: Arc<WriteGate>,
+    /// The last entry that may be purged from the log.
     pub(super) floor: PurgeFloor,
+    /// The recent changes of keys, for watchers.
     pub(super) history: Arc<WatchHistory>,
     pub(super) timers: Arc<ExpiryTimers>,
-    /// The last report of each member that was asked for one; `None` if it did not answer.
+    /// The latest report of each member that this node has asked; `None` if the member did not answer.
     pub(super) reports: Arc<Mutex<BTreeMap<u64, Option<Report>>>>,
     pub(super) election_timeout: Duration,
 }

@@ -7,7 +7,8 @@ use tokio::sync::oneshot;
 use super::storage::state_machine::Raft;
 use crate::raft::types::Types;
 
-/// Like `Raft::with_raft_state`, which logs an error if its caller no longer waits, as when a client leaves.
+/// Runs `select` on openraft's current state. This replaces `Raft::with_raft_state`, which logs an error
+/// whenever its caller has stopped waiting, for example because a client has disconnected.
 pub(crate) async fn read<T: Send + 'static>(
     raft: &Raft,
     select: impl FnOnce(&RaftState<Types>) -> T + Send + 'static,

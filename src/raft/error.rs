@@ -45,7 +45,8 @@ pub enum RequestError {
          done, send it again"
     )]
     Stale,
-    /// This copy of the write did nothing, but the cluster may have forgotten an earlier one.
+    /// This attempt of the write did nothing, but an earlier attempt may have been applied: the cluster no
+    /// longer remembers.
     #[error(
         "the cluster no longer remembers whether an earlier attempt of this write was applied, so \
          it did not apply this one; read the keys before you write again"
@@ -71,8 +72,9 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// The error for a leader's `WriteResult::Stalled`. The peer protocol has no result for corruption, so
-    /// the leader names it in the `reason`.
+    /// The error for a leader's `WriteResult::Stalled`. The peer protocol has no separate result for
+    /// corruption, so a corrupt leader also sends `Stalled`, and only the text of `reason` tells the two
+    /// apart.
     pub(super) fn stalled_leader(reason: String) -> Self {
         if reason.contains(CORRUPT) {
             return Self::CorruptLeader(reason);
@@ -80,7 +82,7 @@ impl RequestError {
         Self::Stalled(reason)
     }
 
-    /// Whether nothing has failed, and the request must only wait for a live migration.
+    /// Whether the request was refused only because a live migration has not switched to SQLite yet.
     pub(crate) fn waits_for_switch(&self) -> bool {
         matches!(self, Self::Storage(reason) if matches!(**reason, StorageError::Migrating))
     }
@@ -107,9 +109,9 @@ pub enum CommandError {
     Request(#[from] RequestError),
 }
 
-/// Logs why the state machine failed, and returns the error for the client. A closed state machine
-/// is not logged: it only means that the node stops. Nor is one that migrates. Corruption is logged
-/// once, by its owner.
+/// Logs why the state machine failed, and returns the error for the client. Three errors are not logged: a
+/// closed state machine only means that the node stops, a live migration is no failure, and corruption is
+/// logged once, by `CorruptionState`.
 pub(super) fn report_storage_failure(
     operation: Operation,
     data_dir: &Path,

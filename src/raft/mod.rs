@@ -1,24 +1,47 @@
-//! The Raft node: it replicates the log and applies its entries. Only this module names openraft.
+//! The Raft node: it replicates the log and applies the committed entries to the state machine. openraft
+//! runs the consensus algorithm, and only this module uses that crate. The rest of Aspen works through
+//! [`Node`]. A write goes through `router` to the leader, which checks in `disk` that the write may enter
+//! the log. `network` and `server` replicate the entry, and on each member `storage` applies it and tells
+//! `ttl` and `watch` which keys have changed.
 //!
-//! A part imports only those before it (`tests/project/dependencies.rs` checks that):
-//!
-//! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
-//! 2. `corruption`, `disk`, `identity`, `store`, `network`.
-//! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `corruption::actions`, `server`, `start`, `rebuild`, `node`.
+//! - `node`: the handle of a running node; it starts and stops all other parts.
+//! - `start`: checks the log against the state machine, starts openraft, and forms or finds the cluster.
+//! - `router`: takes writes, confirmations of reads and commands to the leader, on this node or another.
+//! - `network`: the connections to other nodes, and the calls that this node makes on them.
+//! - `server`: accepts connections from other nodes, and answers their calls.
+//! - `storage`: implements openraft's log and state machine traits, and decides when the log is purged.
+//! - `snapshot`: makes, sends and receives copies of the state machine.
+//! - `identity`: who this node and its peers are, and which cluster they belong to.
+//! - `membership`: adds and removes members, compares their settings, and reports changes.
+//! - `liveness`: notices that a node or the cluster makes no progress, and transfers leadership.
+//! - `disk`: tracks the health of the disk, and decides whether a write may enter the log.
+//! - `corruption`: detects and repairs a corrupt state machine.
+//! - `ttl`: removes keys whose TTL has expired.
+//! - `watch`: keeps the recent changes of keys for watchers.
+//! - `context`: the handles that the parts of a running node share.
+//! - `shared_state`: the state that the node shares with its state machine, bypassing openraft.
+//! - `run_state`: how far the node has come in starting or stopping.
+//! - `core_state`: reads openraft's current state, which is newer than its metrics.
+//! - `options`: the options with which a node starts.
+//! - `requests`: the arguments and results of requests to the node.
+//! - `error`: why a request or an operator's command fails.
+//! - `start_error`: why a node does not start.
+//! - `timing`: the timeouts of elections, leases and requests.
+//! - `types`: openraft's types, and their conversion to and from the records on disk.
 //!
 //! Invariants:
 //!
-//! - A write is answered when it is durable on a majority and applied on the leader. One that is
+//! - A write is answered when it is durable on a majority and applied on the leader. A write that is
 //!   refused ([`RequestError::NoLeader`], [`RequestError::DiskFull`], [`RequestError::Locked`],
-//!   [`RequestError::Stalled`]) never entered the log; [`RequestError::Unconfirmed`] may have.
-//! - A node applies an entry only when the entry is durable in its own log, even if a majority of
-//!   other nodes has it.
+//!   [`RequestError::Stalled`]) never entered the log. After [`RequestError::Unconfirmed`], the write may
+//!   be in the log.
+//! - A node applies an entry only when the entry is durable in its own log, even if a majority of other
+//!   nodes has it.
 //! - After a restart, a former leader needs a new election, in a new term.
 //! - The log is purged only up to what the state machine has made durable.
-//! - A disk error stops the node, because the node's responses could not be trusted afterwards. A
-//!   full disk is an exception: the node waits for space. So is a corrupt state machine: see
-//!   `corruption`.
+//! - A disk error stops the node, because the node's responses could not be trusted afterwards. There are
+//!   two exceptions: on a full disk the node waits for space, and with a corrupt state machine it keeps
+//!   running (see `corruption`).
 
 mod context;
 pub(crate) mod core_state;

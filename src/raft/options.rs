@@ -52,12 +52,14 @@ pub struct Options {
     pub(crate) http: Option<String>,
     /// How the API is protected, which the members compare. `None` without an API.
     pub(crate) api_protection: Option<watch::Receiver<ApiProtection>>,
-    /// The clusters that were in this node's place, by its record outside the data directory.
+    /// The clusters that this node has belonged to, according to its record outside the data directory.
+    /// That record survives the loss of the data directory.
     pub(crate) predecessors: Predecessors,
-    /// Whether the configuration provides for peers. Even a single node listens for them then: see
-    /// `accidental_cluster`.
+    /// Whether the configuration has settings for peers. If so, even a single node listens for peers: see
+    /// `identity::accidental_cluster`.
     pub(crate) expects_peers: bool,
-    /// Whether a node without a cluster forms none, although its configuration names no peer.
+    /// Whether a new node waits for a leader instead of bootstrapping a cluster, even without `join`. The
+    /// start plan sets this, for example for a legacy node that was not the first of its cluster.
     pub(crate) waits_for_leader: bool,
 }
 

@@ -15,9 +15,8 @@ pub enum Consistency {
     /// The read sees every write that any node answered before the read began. To ensure this, a
     /// majority confirms that the leader still leads.
     Linearizable,
-    /// Like `Linearizable`, but confirmed by responses that a majority has sent the leader in the
-    /// last third of an election timeout. The module comment of `client` says how far this relies
-    /// on clocks.
+    /// Like `Linearizable`, but confirmed by responses that a majority has sent the leader in the last
+    /// third of an election timeout. The module comment of `router` says how far this relies on clocks.
     Lease,
     /// The read sees every write that was committed at least this long before the read began.
     Bounded(Duration),
@@ -25,7 +24,7 @@ pub enum Consistency {
     Stale,
 }
 
-/// A key as it was after the entry at `index`.
+/// The value and the TTL of a key, as they were after the entry at `index`.
 pub(crate) struct KeyAt {
     pub(crate) index: u64,
     pub(crate) value: Option<String>,
@@ -37,7 +36,7 @@ pub(crate) struct KeyAt {
 pub struct AppliedWrite {
     /// Its index in the log.
     pub index: u64,
-    /// What it did; never a replayed outcome, or [`Outcome::KeyReused`].
+    /// What the write did. Never one of the `Replayed*` outcomes, and never [`Outcome::KeyReused`].
     pub outcome: Outcome,
     /// Whether this repeats an idempotent write: index and outcome are those of the first
     /// execution.

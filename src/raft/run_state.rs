@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 pub(crate) struct RunState {
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
-    /// The entries that the starts of a single node have written since its last write, up to that
-    /// of this start: see `start::only_voter`.
+    /// On an only voter, the indexes of the *resume entries* since the last write: the empty entries that
+    /// openraft appends at each start. The last one belongs to this start. See `start::only_voter`.
     pub(super) resume_entries: OnceLock<RangeInclusive<u64>>,
     /// Set while this node waits for the other initial members. It starts no election meanwhile.
     pub(super) forming_cluster: AtomicBool,
-    /// For which of them this node waits, once it has asked them.
+    /// A message that names the initial members for which this node waits; set once it has asked them.
     pub(super) formation_wait: Mutex<Option<String>>,
     /// Set when the node is asked to stop: no write waits for a lock any longer.
     pub(super) about_to_stop: AtomicBool,
@@ -29,8 +29,8 @@ impl RunState {
         self.resume_entries.get().map(|entries| *entries.end())
     }
 
-    /// `index`, or the last one before the resume entries if it is among them. Both stand for the
-    /// same data.
+    /// If `index` is a resume entry, the last index before the resume entries; otherwise `index`. Resume
+    /// entries change no data, so both indexes stand for the same data.
     pub(super) fn without_resume_entries(&self, index: u64) -> u64 {
         match self.resume_entries.get() {
             Some(entries) if entries.contains(&index) => entries.start().saturating_sub(1),

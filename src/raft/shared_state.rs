@@ -1,10 +1,9 @@
-//! Conditions that keep entries from being applied: a full disk, or a lock that another process
-//! holds.
+//! The state that the node shares with its state machine, and the retries of work that a full disk or
+//! another process's lock blocks.
 //!
-//! The node waits until the condition ends. An error would stop the node, and waiting loses
-//! nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused
-//! before they enter the log: at once if the disk is full, or when a lock has lasted for
-//! [`LOCK_TIME`].
+//! The node waits until the disk has space or the lock is gone. An error would stop the node, and waiting
+//! loses nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused before
+//! they enter the log: at once if the disk is full, or when a lock has lasted for [`LOCK_TIME`].
 
 use std::io;
 use std::sync::Arc;
@@ -22,8 +21,8 @@ use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
 use crate::store::{Fault, StorageError};
 
-/// After a fault that may pass, work is tried again after each of these pauses. Then it counts as
-/// corruption.
+/// After a fault that may be transient ([`Fault::MayPass`]), the work is retried after each of these
+/// pauses. If the last retry fails too, the fault counts as corruption.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
 /// State that the state machine shares with the node directly, bypassing openraft.
@@ -36,6 +35,7 @@ pub(crate) struct SharedState {
     pub(crate) applying: WorkCounter,
     /// Counts the read transactions that `read_batcher` runs.
     pub(crate) reading: WorkCounter,
+    /// The waits for the disk and for commits, as `liveness::disk_stall` last measured them.
     pub(crate) waits: Mutex<Waits>,
     pub(crate) run: RunState,
 }
@@ -99,7 +99,7 @@ impl SharedState {
         }
     }
 
-    /// Resolves with a lock once writes no longer wait for it.
+    /// Resolves with another process's lock, once that lock has lasted so long that writes are refused.
     pub(crate) async fn long_locked(&self) -> Lock {
         loop {
             self.health.until(|it| it.lock.as_ref().map(drop)).await;
@@ -136,15 +136,16 @@ impl SharedState {
                 done => break done,
             }
         };
-        // After an error the node ends, and the lock may still be there.
+        // After an error the node exits, and the lock may still be held. So the lock stays in the report.
         if locked_since.is_some() && result.is_ok() {
             self.health.update(|health| health.lock = None);
         }
         result.map_err(io::Error::other)
     }
 
-    /// Like [`retry_while_blocked`](Self::retry_while_blocked), for work on the node's own state
-    /// machine. Corruption does not end the node: it is noted, and the inner error is its cause.
+    /// Like [`retry_while_blocked`](Self::retry_while_blocked), for work on the node's own state machine.
+    /// Corruption does not stop the node: it is recorded in `self.corruption`, and its cause is returned as
+    /// the inner error.
     pub(crate) fn unless_corrupt<T>(
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,

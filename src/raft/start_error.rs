@@ -24,7 +24,7 @@ pub enum StartError {
     /// The data does not fit the configuration, or log and state machine do not belong together.
     #[error("{text}")]
     Refused {
-        /// The planner's explanation.
+        /// The message for the operator, which explains the failed check.
         text: String,
         /// The exit code of that problem.
         exit: Exit,
@@ -50,7 +50,7 @@ pub enum StartError {
     /// The recorded identity of this node, or of its peers, does not decode.
     #[error("{}", identity_corrupt(path))]
     Identity {
-        /// The log.
+        /// The path of the Raft log, which holds the record.
         path: PathBuf,
         /// The decoder's reason.
         source: serde_json::Error,
@@ -88,7 +88,7 @@ impl StartError {
         Self::Raft(error.to_string())
     }
 
-    /// The exit code that fits.
+    /// The exit code of the process for this error.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {

@@ -30,13 +30,15 @@ pub(super) const LEADER_WAIT_LIMIT: Duration = Duration::from_secs(5);
 /// The slowest supported sync takes 3 s. The rest is a margin for measuring it.
 pub(super) const SLOWEST_SYNC: Duration = Duration::from_millis(3_500);
 
-/// A write may wait for two syncs, so with these it is about to run out of [`REQUEST_TIME`].
+/// A sync time that is too slow to serve writes. A write may wait for two syncs, and two of this length use
+/// up most of [`REQUEST_TIME`].
 pub(super) const TOO_SLOW: Duration = Duration::from_secs(4);
 
 /// How long requests wait for a disk that completes nothing: two of the slowest syncs.
 pub(super) const LONG_HANG: Duration = SLOWEST_SYNC.saturating_mul(2);
 
-/// A wait of this length is a stall. Even healthy disks sometimes take a tenth of a second for a sync.
+/// The *stall timeout*: pending work that makes no progress for this long has stalled. It has a lower
+/// bound, because even healthy disks sometimes take a tenth of a second for a sync.
 pub(super) fn stall_timeout(election_timeout: Duration) -> Duration {
     election_timeout.max(Duration::from_millis(500))
 }

@@ -10,22 +10,26 @@ use crate::migration::convert::backup::local::{self, LocalBackup};
 use crate::model::log_records::{LAST_BACKUP_INDEX, stored_index};
 use crate::raft_log::{Log, LogError};
 
-/// Key of the name of a backup in the data directory that a scrub has found corrupt, in the log's
-/// metadata table.
+/// Key in the log's metadata table. The value is the file name of a backup in the data directory that a
+/// scrub has found corrupt.
 const CORRUPT_BACKUP: &str = "corrupt_backup";
 
+/// Tracks the node's backups, to tell whether the log has all entries since the newest one.
 pub(crate) struct BackupReach {
     dir: DataDir,
     backups: Mutex<Backups>,
 }
 
-/// The last entries of the backups that the node knows of.
+/// The backups that the node knows of.
 struct Backups {
-    /// Of the last one that was made. Only its receiver knows whether it was kept.
+    /// The last applied index of the backup that this process made last. Only the client that received the
+    /// backup knows whether it was stored.
     made: Option<u64>,
+    /// The last applied index of the latest backup that a client has reported as verified and stored.
     kept: Option<u64>,
+    /// The newest backup in the data directory.
     local: Option<LocalBackup>,
-    /// See [`CORRUPT_BACKUP`].
+    /// The file name of a local backup that is corrupt, or empty: see [`CORRUPT_BACKUP`].
     corrupt: Vec<u8>,
 }
 
@@ -42,7 +46,7 @@ fn name_of(path: &Path) -> &[u8] {
 }
 
 impl BackupReach {
-    /// It waits for the disk.
+    /// Reads the records of earlier starts, and looks for a backup in `dir`. Waits for the disk.
     pub(crate) fn load(log: &Log, dir: &DataDir) -> Result<Self, LogError> {
         let backups = Backups {
             made: None,
@@ -80,7 +84,7 @@ impl BackupReach {
         log.save_meta(CORRUPT_BACKUP, name, Box::new(drop));
     }
 
-    /// The last entry of the newest backup.
+    /// The last applied index of the newest backup that is known to be stored, and not known to be corrupt.
     pub(crate) fn last(&self) -> Option<u64> {
         let backups = self.backups.lock();
         backups
@@ -88,7 +92,7 @@ impl BackupReach {
             .max(backups.intact_local().map(|it| it.applied))
     }
 
-    /// The last entry of a backup that may be on its way to a disk.
+    /// The last applied index of the backup that was made last. Its client may still be storing it.
     pub(crate) fn last_made(&self) -> Option<u64> {
         self.backups.lock().made
     }
@@ -102,7 +106,8 @@ impl BackupReach {
         backups.intact_local().filter(is_needed).cloned()
     }
 
-    /// A log that has all entries needs no backup.
+    /// Whether the log has every entry after the newest backup. A log that has all entries since the first
+    /// needs no backup.
     pub(crate) fn meets(&self, log: &Log) -> bool {
         log.last_lost() <= self.last()
     }

@@ -1,16 +1,16 @@
 //! Compares the data of all members at regular intervals.
 //!
-//! All members apply the same entries. So at one entry they hold the same data, unless a disk, a
-//! program or a person has changed it on one of them. The leader has all members compute their
-//! [digests](crate::raft::storage::digest_at_index) at one entry, at most once per interval, and sends them the
-//! result.
+//! All members apply the same entries. So at one entry they hold the same data, unless a disk, a program or
+//! a person has changed it on one of them. At most once per interval, the leader has all members compute
+//! their [digests](crate::raft::storage::digest_at_index) at one entry, and sends them the result.
 //!
-//! That read is the member's scrub, too.
+//! A member computes its digests in a scrub, unless another scrub is running. So a comparison also counts
+//! as the member's periodic scrub.
 //!
-//! In each attempt (at most [`ATTEMPTS`]), every member starts to read all of its data, on a
-//! separate thread. A new attempt cancels the reads of the previous one. To limit this load, the
-//! leader then pauses at least [`PAUSE_FACTOR`] times as long as its own last complete read took,
-//! even if the configured interval is shorter.
+//! In each attempt (at most [`ATTEMPTS`]), every member starts to read all of its data, on a separate
+//! thread. A new attempt cancels the reads of the previous one. To limit this load, the leader then pauses
+//! at least [`PAUSE_FACTOR`] times as long as its own last complete read took, even if the configured
+//! interval is shorter.
 //!
 //! [`ComparisonTask`] is the leader's part. [`ComparisonState`] is the part of every member.
 

@@ -1,8 +1,9 @@
-//! The second part of a scrub: checks the Raft log, and a backup in the data directory, from which a repair
-//! would rebuild the state machine.
+//! The second part of a scrub. It checks what a repair would rebuild the state machine from: the Raft log,
+//! and a backup in the data directory.
 //!
-//! The state machine has just passed, so a finding loses no data. What is corrupt is given up, and the node
-//! then reports that a repair has no source, until the next backup.
+//! The state machine has just passed the first part, so corruption that is found here loses no data. The
+//! node stops relying on the corrupt entries or the corrupt backup. If a repair is then impossible, the
+//! node reports that until the next backup.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,11 +21,12 @@ use crate::telemetry::Chain;
 /// Corruption outside the state machine.
 pub(super) struct Finding {
     pub(super) cause: String,
-    /// What the node does about it, if anything.
+    /// What the node does about the corruption, if it can do anything.
     pub(super) remedy: Option<&'static str>,
 }
 
-/// Fails only if it is stopped.
+/// Checks the log and then the local backup, and returns the first corruption that it finds. Fails only if
+/// `stop` is set or the log is closing.
 pub(super) fn check(
     machine: &StateMachine,
     log: &Log,

@@ -1,4 +1,5 @@
-//! Runs scrubs, one at a time and paced, and keeps the result of the last one.
+//! Runs scrubs, one at a time and throttled, and keeps the result of the last one. A scrub checks all data
+//! of the state machine, and then the log and the local backup (`repair_source`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::telemetry::{events, milliseconds};
 
 /// Key of the last [`Scrubbed`] in the log's metadata table: JSON.
 const LAST_SCRUB: &str = "last_scrub";
-/// The share of the time in which a scrub works. With less, it would hold its view for longer, and
-/// SQLite's write-ahead log grows meanwhile.
+/// A scrub works for this percentage of the time, and sleeps for the rest. A slower scrub would hold its
+/// read view for longer, and SQLite's write-ahead log grows meanwhile.
 const PERCENT: u8 = 50;
 
 pub(crate) struct Scrubber {
@@ -32,9 +33,11 @@ pub(crate) struct Scrubber {
     log: Log,
     /// Held during a scrub.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    /// The completed steps and the total steps of the running scrub; both zero if none runs.
     steps: [AtomicU64; 2],
     last: Mutex<Option<Scrubbed>>,
     started: Instant,
+    /// How long before `started` the last scrub of an earlier process ended.
     age_at_start: Duration,
     /// When the last scrub of this process ended.
     ended: Mutex<Option<Instant>>,
@@ -51,7 +54,8 @@ impl Scrubber {
     ) -> Result<Self, LogError> {
         let last = log.meta(LAST_SCRUB)?;
         let last: Option<Scrubbed> = last.and_then(|it| serde_json::from_slice(&it).ok());
-        // A clock that was set back must not postpone the next scrub.
+        // Use the absolute difference, so that a wall clock that was set back does not postpone the next
+        // scrub.
         let age = last
             .as_ref()
             .map_or(0, |it| seconds_since_1970().abs_diff(it.ended_at));
@@ -104,7 +108,7 @@ impl Scrubber {
         let known = corruption.now();
         let has_checksum = self.machine.has_checksum();
         let result = has_checksum.and_then(|has_checksum| {
-            // A first checksum would vouch for rows that are known to be doubtful.
+            // A corrupt file gets no first row checksum, because that would vouch for doubtful rows.
             if !has_checksum && !accept {
                 corruption.ensure_intact()?;
             }
@@ -144,7 +148,8 @@ impl Scrubber {
                         scrubbed.milliseconds
                     );
                 }
-                // Corruption that was found after the view was taken stays.
+                // Clear only corruption that was known before the scrub. The scrub's view may be older than
+                // corruption that was found since.
                 if known.is_some() {
                     corruption.clear(if accept {
                         "an operator has accepted its rows"
@@ -162,7 +167,7 @@ impl Scrubber {
         result
     }
 
-    /// Returns the message for the operator.
+    /// Records and logs a finding of `repair_source`, and returns the message for the operator.
     fn report(&self, Finding { cause, remedy }: &Finding) -> String {
         self.corruption.note_elsewhere(cause, *remedy);
         let step = match remedy {

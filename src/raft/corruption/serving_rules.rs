@@ -1,11 +1,11 @@
-//! What a corrupt node may answer from its own copy. Gets, listings, watches, backups and the legacy
-//! routes all ask here.
+//! Which requests a corrupt node may serve from its own copy. Gets, listings, watches, backups and the
+//! legacy routes all follow these rules.
 //!
-//! | state | stale reads | other reads, watches | writes |
+//! | state of the repair | stale reads | other reads, watches | writes |
 //! |---|---|---|---|
 //! | repairing, or gave up | no | no | left to another leader |
-//! | no intact member | yes | yes | those without a condition |
-//! | and an entry could not be applied | yes | unless it may lack a confirmed write | no |
+//! | no intact member | yes | yes | only those without a condition |
+//! | no intact member, and entries are skipped | yes | only if no confirmed write can be missing | no |
 
 use super::state::CorruptionState;
 use crate::model::entry::Request;
@@ -14,10 +14,10 @@ use crate::protocol::write_result::WriteResult;
 use crate::raft::requests::Consistency;
 
 impl CorruptionState {
-    /// The corruption, if it forbids such a read.
+    /// The node's corruption, if it forbids a read with this `consistency`.
     pub(crate) fn refusal_of_read(&self, consistency: Consistency) -> Option<Damage> {
         let corruption = self.now()?;
-        // Another member may confirm the writes that this one skips.
+        // Unless this node is alone, another member may confirm the writes that this node skips.
         let is_current = !corruption.lacks_writes && (!corruption.blocks_writes || self.is_alone());
         let suffices = is_current || matches!(consistency, Consistency::Stale);
         if corruption.repair == Repair::NoSoundMember && suffices {
@@ -38,19 +38,21 @@ impl CorruptionState {
         }
     }
 
-    /// The result of a write that must not enter the log of node `id`, if it must not.
+    /// The refusal for any write, if corruption forbids all writes on this node. `id` is this node's ID.
     pub(crate) fn refusal_of_write(&self, id: u64) -> Option<WriteResult> {
         let corruption = self.now()?;
         if corruption.repair != Repair::NoSoundMember {
-            // It is about to hand over, and must not decide a condition by its rows.
+            // This node is about to transfer leadership, and must not decide a condition from its corrupt
+            // rows.
             return Some(WriteResult::NotLeader);
         }
         let stalled = || WriteResult::Stalled(format!("on node {id}, {corruption}"));
         corruption.blocks_writes.then(stalled)
     }
 
-    /// How many of the first `requests` may enter the log of node `id`, or why the first must not. A
-    /// repair applies the log to intact rows, where a condition may end otherwise than it was answered.
+    /// How many `requests`, from the first on, may enter the log of this node, whose ID is `id`. Fails with
+    /// a refusal if the first must not. A corrupt node takes no conditional write: a repair replays the log
+    /// on intact rows, and there the write's result could differ from the response that the client got.
     pub(crate) fn decidable(&self, id: u64, requests: &[Request]) -> Result<usize, WriteResult> {
         let Some(corruption) = self.now() else {
             return Ok(requests.len());

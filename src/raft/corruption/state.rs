@@ -1,13 +1,14 @@
-//! The one owner of the state "corrupt". Whoever uses the state machine [notes](CorruptionState::note)
-//! its errors here, and health, status, the gates for reads and writes and the repair derive from it.
+//! The only record of whether this node is corrupt. All code that uses the state machine passes its errors
+//! to [`CorruptionState::note`]. Health, status, the rules for reads and writes, and the repair all follow
+//! from this state.
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | intact | an error that indicates corruption, or the record of an earlier start | repairing; no intact member if the node is alone |
+//! | intact | an error or an earlier start reports corruption | repairing; if alone, no intact member |
 //! | corrupt | an attempt at a repair fails | repairing, no intact member, or gave up |
-//! | corrupt | a copy replaces the file, or a scrub passes | intact, once it has applied what it had skipped |
+//! | corrupt | a copy replaces the file, or a scrub passes | intact, once the skipped entries are applied |
 //!
-//! The cause is recorded in the Raft log, because the corrupt file may take no write.
+//! The cause is recorded in the Raft log, because a write to the corrupt file may fail.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,27 +30,30 @@ use crate::store::StorageError;
 use crate::telemetry::events;
 use crate::telemetry::storage_failure::{self, Operation};
 
-/// Key of the last applied index of a single node that could not apply the next entry, in the log's
-/// metadata table: 8 bytes, little-endian. It has confirmed no later write.
+/// Key in the log's metadata table: 8 bytes, little-endian. The value is the last applied index of a single
+/// node that could not apply the next entry. The node has confirmed no write after that index.
 const STOPPED_AT: &str = "stopped_at";
 
 #[derive(Default)]
 pub(crate) struct CorruptionState {
+    /// The current corruption; `None` while the node is intact.
     now: watch::Sender<Option<Damage>>,
     start: OnceLock<StartFindings>,
     /// Whether the cluster has no other member.
     is_alone: AtomicBool,
     history: Mutex<DamageHistory>,
-    /// What has made the file intact, while it still lacks the entries that were skipped.
+    /// Set while the file is intact again but still lacks the skipped entries. The text says what made the
+    /// file intact.
     repaired_by: Mutex<Option<String>>,
 }
 
-/// What the start has found.
+/// What [`CorruptionState::load`] was given, or has read, when the node started.
 struct StartFindings {
     log: Log,
+    /// The `aspenctl repair` command line for this data directory, for messages.
     repair_command: String,
     backups: Arc<BackupReach>,
-    /// No later entry was confirmed before this start.
+    /// The last index in the log at the start. No later entry can have been confirmed before this start.
     last_index: Option<u64>,
     /// See [`STOPPED_AT`].
     stopped_at: Option<u64>,
@@ -86,7 +90,8 @@ impl CorruptionState {
         Some(corruption)
     }
 
-    /// A corrupt node may go on taking writes, and purge its log.
+    /// Whether the log reaches back to the last backup. This is computed on each call, because a corrupt
+    /// node may go on taking writes and purging its log.
     fn log_meets_backup(&self) -> Option<bool> {
         let start = self.start.get()?;
         Some(start.backups.meets(&start.log))
@@ -108,7 +113,7 @@ impl CorruptionState {
         self.is_alone.store(is_alone, Ordering::Relaxed);
     }
 
-    /// Returns whether `error` is corruption.
+    /// Marks the node as corrupt if `error` indicates corruption, and returns whether it does.
     pub(crate) fn note(&self, error: &StorageError) -> bool {
         let Some(cause) = error.corruption() else {
             return false;
@@ -117,13 +122,13 @@ impl CorruptionState {
         true
     }
 
-    /// The disk has failed an access to `path`, and the next attempt has succeeded.
+    /// Records a transient fault: an access to `path` failed, and the retry succeeded.
     pub(crate) fn note_passed(&self, path: &Path, cause: &str) {
         self.change_history(|history| history.disk_errors += 1);
         storage_failure::report(Operation::Access, path, &cause);
     }
 
-    /// Leaves a trace of corruption that has not touched the state machine.
+    /// Adds corruption of the log or of a backup to the history. The node does not become corrupt.
     pub(super) fn note_elsewhere(&self, cause: &str, remedy: Option<&str>) {
         self.change_history(|history| {
             history.findings += 1;
@@ -133,6 +138,7 @@ impl CorruptionState {
         });
     }
 
+    /// Marks the node as corrupt. If it is corrupt already, the first cause stays.
     pub(crate) fn found(&self, cause: String) {
         *self.repaired_by.lock() = None;
         self.now.send_if_modified(|now| {
@@ -195,7 +201,7 @@ impl CorruptionState {
         if let Some(index) = index.filter(|_| !lacks_writes) {
             self.record(STOPPED_AT, &index.to_le_bytes());
         }
-        // A scrub may end the corruption between the two calls.
+        // Repeat if a scrub has ended the corruption between `found` and `change`.
         while !self.is_behind() {
             self.found(cause.clone());
             self.change(|corruption| {
@@ -205,7 +211,8 @@ impl CorruptionState {
         }
     }
 
-    /// For whoever replaces the state machine, or lets it catch up.
+    /// Sets whether the state machine [is behind](Self::is_behind), for code that replaces its file or
+    /// applies the skipped entries. Has no effect on an intact node.
     pub(crate) fn set_behind(&self, is_behind: bool) {
         self.change(|corruption| {
             corruption.blocks_writes = is_behind;
@@ -238,8 +245,9 @@ impl CorruptionState {
         });
     }
 
-    /// The file is intact. That ends the corruption, unless it is behind: see [`Self::repaired_by`]. `how`
-    /// completes "because".
+    /// Records that the file is intact. That ends the corruption, unless the state machine is still behind:
+    /// see [`Self::repaired_by`]. `how` completes the sentence "The state machine is intact again,
+    /// because".
     pub(crate) fn clear(&self, how: &str) {
         self.now.send_if_modified(|now| {
             let Some(corruption) = now.take_if(|it| !it.blocks_writes) else {
@@ -259,7 +267,7 @@ impl CorruptionState {
         });
     }
 
-    /// What has made the file intact, if it only has to catch up now.
+    /// What has made the file intact, if the state machine only has to apply the skipped entries now.
     pub(crate) fn repaired_by(&self) -> Option<String> {
         self.repaired_by.lock().clone()
     }
@@ -272,7 +280,8 @@ impl CorruptionState {
         }
     }
 
-    /// Does not wait for the disk. If a crash loses the record, the next scrub finds the corruption.
+    /// Queues a write to the log's metadata, and does not wait for the disk. If a crash loses the record,
+    /// the next scrub finds the corruption again.
     fn record(&self, name: &str, value: &[u8]) {
         if let Some(start) = self.start.get() {
             start.log.save_meta(name, value, Box::new(drop));
@@ -285,8 +294,8 @@ fn recorded_cause(log: &Log) -> Result<Option<String>, LogError> {
     Ok(cause.map(|cause| String::from_utf8_lossy(&cause).into_owned()))
 }
 
-/// Ends the corruption in the `log` of a stopped node, whose state machine was replaced. `cause` counts if
-/// the node has not noticed the corruption itself.
+/// Records in the `log` of a stopped node that its state machine was replaced and is intact. The history
+/// gets `cause` only if the node had not recorded a cause itself.
 pub(crate) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), LogError> {
     let mut history = history::load(log)?;
     let recorded = recorded_cause(log)?;

@@ -1,7 +1,9 @@
-//! The health of the disk: one value, on one channel, with one logger.
+//! The health of the disk. One [`DiskHealth`] value holds all faults, one channel publishes it, and only
+//! that channel logs when a fault begins or ends.
 //!
-//! `write_gate` records the lack of space, `snapshot` an offer that does not fit, `shared_state` the
-//! locks of other processes, and `disk_stall` the work that does not advance. Everything else only reads.
+//! Four modules update the value: `write_gate` records a lack of space, `snapshot::receive` a snapshot that
+//! does not fit, `shared_state` the locks of other processes, and `liveness::disk_stall` the work that
+//! makes no progress. All other code only reads it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,18 +18,19 @@ use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{events, milliseconds};
 
 /// How long writes wait for another process's lock, counted from when the node noticed the lock. A
-/// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
+/// statement that a person runs manually usually ends sooner, and clients usually wait longer.
 pub(crate) const LOCK_TIME: Duration = Duration::from_secs(5);
 
-/// Shortest time between two messages about the reserve: free space may cross it again and again.
+/// The shortest time between two log messages about the reserve, because the free space may rise above and
+/// fall below the reserve again and again.
 const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What is wrong with the disk. The default is a healthy one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DiskHealth {
-    /// Less than the reserve is free.
+    /// Set while less than the reserve is free, to a message that describes the shortage.
     pub(super) low: Option<String>,
-    /// An operation waits for space; this names what ran out, and the remedy.
+    /// Set while an operation waits for space, to a message that names what ran out and the remedy.
     pub(crate) exhausted: Option<String>,
     /// The leader has recently offered a snapshot that does not fit on the disk.
     pub(crate) refused_snapshot: Option<RefusedSnapshot>,
@@ -81,12 +84,14 @@ impl LockReport {
 pub(crate) struct HealthChannel {
     health: watch::Sender<DiskHealth>,
     dir: PathBuf,
-    /// Limits the messages about the reserve, and has whether the last one said that it is used.
+    /// The rate limit of the log messages about the reserve, and whether the last of those messages said
+    /// that space is low.
     reserve_messages: Mutex<(RateLimit, bool)>,
 }
 
 impl HealthChannel {
-    /// For the disk of the directory `dir`. `report` sees the same value.
+    /// A channel for the disk that holds `dir`. It publishes through `report`, so clones of `report` see
+    /// every update.
     pub(crate) fn new(report: LockReport, dir: &Path) -> Self {
         report.0.send_replace(DiskHealth::default());
         Self {
@@ -108,7 +113,7 @@ impl HealthChannel {
         self.health.subscribe()
     }
 
-    /// Returns what `find` finds, once it finds something.
+    /// Waits until `find` returns `Some` for the current health, and returns that value.
     pub(crate) async fn until<T>(&self, find: impl Fn(&DiskHealth) -> Option<T>) -> T {
         let mut changes = self.subscribe();
         loop {
@@ -194,7 +199,7 @@ impl HealthChannel {
                 ASPEN_DATA_DIR = %dir,
                 "Writes to {dir} are delayed, and a much faster node leads if there is one: {stall}"
             ),
-            // Once for each stall, because `waited` is its longest wait.
+            // This is logged once for each stall, because `waited` is the longest wait and never shrinks.
             (Some(before), Some(stall)) if before.waited < LONG_HANG && stall.hangs_long => {
                 tracing::warn!(
                     target: "aspen::store",
@@ -234,7 +239,7 @@ impl HealthChannel {
 /// An offer of a snapshot that was refused for lack of space.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RefusedSnapshot {
-    /// Gives the bytes that are needed, and those that are free.
+    /// A message with the bytes that the snapshot needs and the bytes that are free.
     pub(crate) reason: String,
     pub(crate) at: Instant,
 }
@@ -255,7 +260,7 @@ impl fmt::Display for Lock {
     }
 }
 
-/// No read has ended for this long.
+/// Reads are pending, and none has completed for this long.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct SlowReads(pub(crate) Duration);
 

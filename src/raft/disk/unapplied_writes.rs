@@ -1,4 +1,5 @@
-//! The disk space of the writes that a follower has accepted, and that no measurement can show yet.
+//! The disk space for the writes that a follower has accepted but not applied yet. A measurement of the
+//! free space does not show these writes, so the write gate counts them separately.
 
 use std::collections::VecDeque;
 
@@ -12,6 +13,7 @@ pub(super) struct UnappliedWrites {
     bytes: u64,
 }
 
+/// The writes of one append request from the leader.
 struct Append {
     last_index: u64,
     bytes: u64,
@@ -32,9 +34,10 @@ impl UnappliedWrites {
         });
     }
 
-    /// Forgets the writes up to `applied`, and returns their bytes. As on a leader, a write counts for
-    /// [`REQUEST_TIME`] at most: it may need later entries to be committed, and a locked or corrupt state
-    /// machine must not keep entries out of the log.
+    /// Forgets the writes up to the index `applied`, and returns their bytes. As on a leader, a write is
+    /// also forgotten after [`REQUEST_TIME`]. Otherwise it could keep later entries out of the log for
+    /// ever: the write may be committed only together with later entries, and a locked or corrupt state
+    /// machine applies nothing.
     pub(super) fn release(&mut self, applied: u64) -> u64 {
         let before = self.bytes;
         while let Some(oldest) = self.appends.front()

@@ -23,8 +23,9 @@ const RESPONSE_TIME: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskUsage {
     pub(crate) state_machine: Sizes,
+    /// The bytes that a compaction would give back; `None` if that is not known.
     pub(crate) reclaimable: Option<u64>,
-    /// The copy of the state machine that is being made.
+    /// The bytes on disk of the temporary copy of the state machine; zero if there is no such copy.
     pub(crate) copy: u64,
     pub(crate) log: u64,
     pub(crate) free: Option<Free>,
@@ -63,7 +64,7 @@ impl DiskUsageReader {
                 ..*last.lock()
             };
             *last.lock() = usage;
-            // On redb this may take longer than the caller waits.
+            // On redb this may take longer than the caller waits, so the other values are stored first.
             let reclaimable = own.state_machine.reclaimable();
             last.lock().reclaimable = reclaimable;
         });

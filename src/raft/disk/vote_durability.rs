@@ -21,6 +21,7 @@ pub(crate) struct Votes(Arc<watch::Sender<VoteSyncs>>);
 struct VoteSyncs {
     /// Votes for other nodes that are not durable yet. openraft itself waits for a candidate's own vote.
     pending: usize,
+    /// When the latest vote became durable, whichever node it was for.
     last_durable: Option<Instant>,
 }
 

@@ -4,21 +4,27 @@ use std::time::Duration;
 
 use crate::raft_log::work::Work;
 
-/// A wait is remembered for one to two of these periods, so a slow disk does not look fast between syncs.
+/// [`Wait::longest`] remembers a wait for one to two of these periods, so that a slow disk does not look
+/// fast between two syncs.
 const PERIOD: Duration = Duration::from_secs(5);
 
+/// This node's waits, one for each kind of work.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Waits {
+    /// The wait for an operation of the Raft log.
     pub(crate) log: Wait,
-    /// Like `log`, for each sync. Some operations of the log take two.
+    /// Like `log`, but each sync counts as progress, because some operations of the log take two syncs.
     pub(crate) sync: Wait,
+    /// The wait for the state machine to apply a batch of entries.
     pub(crate) apply: Wait,
     /// A leader's wait for the next commit.
     pub(crate) commit: Wait,
-    /// A leader's wait for all entries up to `awaited`. It is longer if commits only trickle.
+    /// A leader's wait until all entries of `awaited` are committed. This is longer than `commit` if a
+    /// backlog is committed only a few entries at a time.
     pub(crate) latency: Wait,
+    /// The backlog that `latency` measures. The current backlog replaces it once it is committed.
     awaited: Work,
-    /// A leader's wait for a quorum with room, while it commits nothing.
+    /// How long a leader has committed nothing while no quorum has disk space for writes.
     pub(crate) room: Wait,
 }
 
@@ -32,11 +38,14 @@ impl Waits {
         self.latency.advance(self.awaited, passed);
     }
 
+    /// The current wait for this node's own disk: that of the log or of the state machine, whichever is
+    /// longer.
     pub(crate) fn for_disk(&self) -> Duration {
         self.log.current.max(self.apply.current)
     }
 }
 
+/// How long one kind of work has waited, measured by polling its [`Work`] counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wait {
     /// For how long work has been pending, and none has completed.
@@ -46,8 +55,9 @@ pub(crate) struct Wait {
     is_pending: bool,
     /// The number of completed operations at the previous poll.
     done: u64,
-    /// The longest wait of the last period, and of this one.
+    /// The longest wait in the previous [`PERIOD`], and the longest in the current one.
     peaks: [Duration; 2],
+    /// How much of the current period has passed.
     in_period: Duration,
 }
 

@@ -21,8 +21,8 @@ use crate::store::disk_reserve::{
     Claim, NoSpace, POLL_INTERVAL, SpaceAccount, SpaceRequest, SpaceShortage,
 };
 
-/// How long a write waits for space that the node is about to have. A client's write may take
-/// twice as long.
+/// How long a write waits for space that is about to become free. This is half of the time that a client's
+/// write may take in total.
 pub(crate) const SPACE_TIME: Duration = Duration::from_secs(5);
 
 /// How long a refused snapshot is reported. A leader repeats its offer twice a second, so after this time
@@ -31,7 +31,7 @@ const REFUSED_SNAPSHOT_TIME: Duration = Duration::from_secs(30);
 
 /// Decides whether a write may enter the log.
 pub(crate) struct WriteGate {
-    /// This node.
+    /// This node's ID.
     id: u64,
     log: Log,
     state_machine: Arc<StateMachine>,
@@ -58,7 +58,7 @@ impl WriteGate {
         })
     }
 
-    /// The lack of space, with the advice that works in the node's state.
+    /// Describes the lack of space, and adds the remedy that works in the node's current state.
     fn describe(&self, shortage: NoSpace) -> String {
         if self.state_machine.is_migrating() {
             format!(
@@ -79,8 +79,9 @@ impl WriteGate {
         format!("on node {}, {what}", self.id)
     }
 
-    /// Updates the health of the disk, and returns it. The threads that wait for space cannot report it themselves: one of
-    /// them is in a signal handler. So each call collects their reasons first.
+    /// Updates the health of the disk, and returns it. The threads that wait for space cannot update the
+    /// health themselves, because one of them waits in a signal handler. So each call collects their
+    /// reasons first.
     pub(crate) fn refresh_health(&self) -> DiskHealth {
         self.shared.health.update(|health| {
             health.low = self
@@ -116,7 +117,7 @@ impl WriteGate {
         }
     }
 
-    /// Why no write at all may enter the log now, if so.
+    /// The refusal for any write, even a delete, if no write may enter the log now.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
         if let Some(refusal) = self.shared.corruption.refusal_of_write(self.id) {
             return Some(refusal);
@@ -132,8 +133,9 @@ impl WriteGate {
         Some(WriteResult::Stalled(self.with_node_id(stall)))
     }
 
-    /// Claims disk space for as many of the writes as fit, or refuses the first one. Waits until
-    /// `deadline` for space that the node is about to have.
+    /// Claims disk space for as many of the writes as fit, in order. Fails with a refusal if not even the
+    /// first write fits. Waits until `deadline` for space that is about to become free: space that other
+    /// writes have claimed, or that a checkpoint of the write-ahead log releases.
     pub(crate) async fn claim(
         &self,
         space_requests: &[SpaceRequest],
@@ -146,7 +148,7 @@ impl WriteGate {
                 Err(SpaceShortage::Claimed(_)) if !is_late => {}
                 Err(SpaceShortage::InWal(_)) if !is_late => {
                     let machine = Arc::clone(&self.state_machine);
-                    // After a failure, the write is refused at the deadline.
+                    // If the checkpoint keeps failing, the write is refused at the deadline.
                     let _ = OPERATORS.run(move || machine.checkpoint()).await;
                 }
                 Err(
@@ -169,8 +171,9 @@ impl WriteGate {
         }
     }
 
-    /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes. Without room
-    /// it falls behind, but keeps the space that it needs to stop and to start.
+    /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes, and returns whether
+    /// it has. A follower without room falls behind, but keeps the space that it needs to stop and to
+    /// start.
     pub(crate) async fn admit_replicated(
         &self,
         space_requests: &[SpaceRequest],
@@ -206,6 +209,7 @@ impl WriteGate {
         has_room
     }
 
+    /// What this node reports to its peers about its free space.
     pub(crate) fn room(&self, health: &DiskHealth) -> SpaceLevel {
         let is_stopping = self.shared.run.is_about_to_stop();
         if is_stopping || health.exhausted.is_some() || !self.space.takes_deletes() {

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A stall is over after this many stall timeouts in which nothing hangs.
 const RECOVERY_TIMEOUTS: u32 = 3;
 
-/// Reads count as slow when none has ended for this long.
+/// Reads count as slow when some are pending and none has completed for this long.
 const SLOW_READ: Duration = Duration::from_secs(5);
 
 /// Two tasks: one observes a node's disk, the other acts on elections and leadership.
@@ -43,8 +43,8 @@ pub(crate) struct StallMonitor {
 }
 
 impl StallMonitor {
-    /// After this returns, the monitor does not enable elections or hand leadership over. It still
-    /// observes: a disk may begin to hang while the node stops.
+    /// After this returns, the monitor neither enables elections nor transfers leadership. It still
+    /// observes, because a disk may begin to hang while the node stops.
     pub(crate) async fn stop_acting(&self) {
         self.acting.abort();
         while !self.acting.is_finished() {
@@ -135,7 +135,8 @@ fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
     waits.room.advance(room, passed);
 }
 
-/// The stall that follows that of `health`, after a poll has found the `current` one.
+/// The stall to report after a poll. `health` has the stall that was reported so far, and `current` is the
+/// stall that the poll has found. No stall begins while a full disk or a lock explains the wait.
 fn next_stall(health: &DiskHealth, current: Option<Stall>, is_over: bool) -> Option<Stall> {
     let is_explained = health.exhausted.is_some() || health.lock.is_some();
     match (&health.stall, current) {

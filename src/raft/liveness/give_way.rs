@@ -1,12 +1,17 @@
-//! Lets a better node lead: a leader hands over to it, and any other node leaves the election to it.
-//! [`ClusterProgress::better_leader`](super::progress::ClusterProgress::better_leader) decides.
+//! Lets a better node lead. A leader transfers leadership to the better node, and a node that does not lead
+//! stays out of the election.
+//! [`ClusterProgress::better_leader`](super::progress::ClusterProgress::better_leader) decides which node
+//! is better.
 //!
-//! A leader in trouble asks the voters which quorum they would have. That finds any working quorum: a
-//! leader that reaches none of its members keeps none of them from voting, either. A transfer ends the
-//! heartbeats for good, so if the successor cannot take over, the voters hold an ordinary election.
+//! A leader in trouble asks each voter which other voters it reaches, and so learns which quorum that voter
+//! would have as the leader. This covers every working quorum: if the leader reaches no member of a quorum,
+//! those members get no heartbeats either, and are free to elect a leader themselves. A transfer ends the
+//! old leader's heartbeats for good, so if the successor cannot take over, the voters hold an ordinary
+//! election.
 //!
-//! openraft's `quorum_loss_probe_interval` would cover a leader without a majority, but it falls silent
-//! when its lease ends. A pause of half an election timeout would then cost an election.
+//! openraft's `quorum_loss_probe_interval` would also handle a leader without a majority. It is not used,
+//! because such a leader falls silent as soon as its lease ends. A pause of half an election timeout would
+//! then cost an election.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,8 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between a leader's requests for reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// For so many election timeouts without a leader, and two slow syncs, a node leaves the election to a
-/// better one. Then it stands after all, because the better one may lack entries.
+/// A node leaves the election to a better node until there has been no leader for this many election
+/// timeouts plus [`LONG_HANG`]. Then it stands after all, because the better node may lack entries and be
+/// unable to win.
 const HOLD_BACK_TIMEOUTS: u32 = 6;
 
 /// Keeps a leader's reports current. Runs until it is dropped.
@@ -43,8 +49,9 @@ pub(crate) async fn collect_reports(context: Context) {
     }
 }
 
-/// Runs until it is dropped. It enables elections, but not before `vote_lease` has expired, not while the
-/// cluster is being formed, and not while the disk hangs: the node could not make its own vote durable.
+/// Gives way to a better leader, and decides whether this node may start elections. Runs until it is
+/// dropped. Elections stay off until `vote_lease` has expired, while the cluster is being formed, and while
+/// the disk hangs, because the node could not make its own vote durable then.
 pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
     let raft = &context.raft;
     let election_timeout = context.election_timeout;
@@ -52,7 +59,7 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
     let earliest_election = vote_lease.earliest_election(election_timeout);
     let hold_time = HOLD_BACK_TIMEOUTS * election_timeout + LONG_HANG;
     let (mut last_leader, mut next_survey) = (Instant::now(), Instant::now());
-    // The term in which this node gave way, until there is a later leader.
+    // The term in which this node gave up its leadership; cleared once a later term has a leader.
     let mut gave_way_in = None;
     let mut holds_back = false;
     loop {

@@ -1,11 +1,11 @@
-//! How leadership is handed over.
+//! Leadership transfer, and the checks of whether this node leads.
 //!
 //! The leader announces its successor to the voters. From then on it accepts no writes and sends no
-//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
-//! commits them. The old leader applies them as a follower, and answers their clients.
+//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and commits
+//! them. The old leader applies those entries as a follower, and answers their clients.
 //!
-//! If the successor fails during the transfer, the voters elect a leader after the usual timeout,
-//! and the old leader may stand, too. So a failed transfer never needs an operator.
+//! If the successor fails during the transfer, the voters elect a leader after the usual timeout, and the
+//! old leader may stand, too. So a failed transfer never needs an operator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -117,7 +117,7 @@ async fn wait_for_successor(
 ) -> Result<(u64, RaftMetrics<Types>), CommandRefusal> {
     let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (began, mut excluded) = (Instant::now(), BTreeSet::new());
-    // A voter that stores writes, but does not offer to lead.
+    // A voter that stores writes but does not offer to lead. It is chosen if no better voter is available.
     let mut last_resort = None;
     loop {
         let metrics = leader_metrics(raft)?;
@@ -160,7 +160,8 @@ async fn wait_for_successor(
     }
 }
 
-/// Whether `nodes` are a majority of the voters; of both sets while the voters change.
+/// Whether `nodes` are a majority of the voters. During a change of voters (joint consensus), they must be
+/// a majority of both the old and the new set.
 pub(crate) fn is_quorum(metrics: &RaftMetrics<Types>, nodes: &BTreeSet<u64>) -> bool {
     let mut sets = metrics.membership_config.get_joint_config().iter();
     sets.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)

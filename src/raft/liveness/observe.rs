@@ -15,7 +15,7 @@ use crate::raft::network::grpc;
 use crate::raft::timing::stall_timeout;
 use crate::raft::types::{RaftLogId, Types};
 
-/// What this node knows now, with the reports that it got last.
+/// What this node knows now, without asking any member: the members' reports are the ones it received last.
 pub(crate) fn progress(context: &Context) -> ClusterProgress {
     let metrics = context.raft.metrics().borrow_watched().clone();
     let waits = *context.shared.waits.lock();
@@ -23,7 +23,7 @@ pub(crate) fn progress(context: &Context) -> ClusterProgress {
     let members = metrics.membership_config.nodes().map(|(id, _)| *id);
     let others = members.filter(|id| *id != context.id).map(|id| {
         let report = reports.get(&id).cloned();
-        // A new leader knows nothing bad of a member that it has yet to ask.
+        // A member that was not asked yet, as on a new leader, gets the default report: no known problem.
         (
             id,
             peer(&metrics, id, report.unwrap_or(Some(Report::default()))),
@@ -66,11 +66,12 @@ fn peer(metrics: &RaftMetrics<Types>, id: u64, report: Option<Report>) -> Peer {
     }
 }
 
-/// The part of this node's report that is not about the cluster.
+/// The part of this node's report that describes the node itself, and not the cluster.
 fn own_state(context: &Context) -> Report {
     let health = context.gate.refresh_health();
     let waits = *context.shared.waits.lock();
-    // A lock on the database counts only by the wait that it causes, so a brief one moves no leadership.
+    // A lock on the database does not rule this node out as leader. It counts only through the wait that it
+    // causes, so a brief lock causes no leadership transfer.
     let may_lead =
         context.shared.corruption.now().is_none() && context.peers.replication_stall().is_none();
     let mut report = Report {
@@ -93,7 +94,8 @@ pub(crate) fn own_report(context: &Context) -> Report {
     }
 }
 
-/// The response to [`ask`].
+/// The response to [`ask`]. With `with_reach`, this node first asks the other voters for their reports, and
+/// lists the voters that have answered.
 pub(crate) async fn respond(context: &Context, with_reach: bool) -> Report {
     if !with_reach {
         return own_report(context);
@@ -116,8 +118,8 @@ pub(crate) fn voters(context: &Context) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Like [`progress`], with new reports of the members `ids`. `with_reach` has each of them ask the
-/// voters in turn.
+/// Like [`progress`], but first asks the members `ids` for new reports. With `with_reach`, each of those
+/// members also finds out which voters it reaches.
 pub(crate) async fn fresh_progress(
     context: &Context,
     mut ids: BTreeSet<u64>,
@@ -126,7 +128,7 @@ pub(crate) async fn fresh_progress(
     ids.remove(&context.id);
     let asked = ids.into_iter().map(|id| async move {
         let report = ask(context, id, with_reach).await;
-        // At once, because a silent member delays the result.
+        // Store each report as it arrives, because a silent member delays the end of `join_all`.
         context.reports.lock().insert(id, report.clone());
         (id, report)
     });
@@ -148,7 +150,7 @@ pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<
     };
     let asked = async {
         let link = if context.peers.replication_stall().is_some() {
-            // On the shared connection, everything waits behind a lost packet.
+            // Use a new connection: on the shared one, everything waits behind a lost packet.
             context.peers.new_link(id).await?
         } else {
             context.peers.link(id, "", stall_timeout / 2).await.ok()?
@@ -159,7 +161,7 @@ pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<
     tokio::time::timeout(time_limit, asked).await.ok()?
 }
 
-/// The response to a leader that looks for a successor at an operator's request.
+/// The response to a leader that looks for a successor, at an operator's request or before it stops.
 pub(crate) fn disk_state(context: &Context) -> PeerResponse {
     let report = own_state(context);
     let delay = stall_timeout(context.election_timeout) / 2;

@@ -1,8 +1,8 @@
 //! Notices that this node stays behind its cluster.
 //!
-//! The measure is time, because a number of entries means little: a busy node applies thousands in
-//! a blink. The node notes the last entry that it knows to be committed, and how long it takes to
-//! apply it. Heartbeats name that entry, so this also works while the log is behind.
+//! The lag is measured in time, because a number of entries means little: a busy node applies thousands in
+//! a moment. The node notes the last entry that it knows to be committed, and measures how long it takes to
+//! apply that entry. Heartbeats carry the commit index, so this also works while the node's log is behind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,13 @@ pub(crate) struct OwnLag(Arc<Mutex<Measure>>);
 
 #[derive(Default)]
 struct Measure {
-    /// The number of committed entries that the node has to reach, and since when.
+    /// How many entries were committed when the current measurement began, and when it began. The
+    /// measurement ends when the node has applied that many.
     goal: Option<(u64, Instant)>,
-    /// How long the previous goal took. A node that stays behind still reaches each goal at last.
+    /// How long the node took to reach the previous goal. A node that stays behind still reaches each goal
+    /// eventually, and without this it would then seem to have caught up.
     previous: Duration,
-    /// Entries that are committed, and not applied here.
+    /// The number of entries that are committed, but not applied on this node.
     missing: u64,
 }
 

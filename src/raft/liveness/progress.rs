@@ -14,19 +14,20 @@ use crate::protocol::report::{LogProgress, Report, SpaceLevel};
 use crate::raft::disk::waits::Waits;
 use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
 
-/// A leader gives way to a quorum that is this much faster. The factor keeps leadership at rest on
-/// erratic disks.
+/// A leader gives way to a voter whose quorum commits this many times as fast. With a smaller factor,
+/// leadership would move back and forth between nodes with erratic disks.
 const MUCH_FASTER: u32 = 4;
 
-/// A state machine that waits for fewer syncs than these may only be making a checkpoint.
+/// A leader whose state machine is blocked gives way once the wait is this many times another voter's
+/// commit time. A shorter wait may be only a checkpoint, which takes several syncs.
 const CHECKPOINT_SYNCS: u32 = 8;
 
-/// A cluster without room stays ready for this long, because it serves reads and deletes, and a purge
-/// often makes room again.
+/// A cluster without disk space for writes stays ready for this long, because it still serves reads and
+/// deletes, and a purge of the log often makes room again.
 const NO_ROOM_TIME: Duration = Duration::from_secs(30);
 
-/// TTLs stop when a wait is this much longer than the one before. It exceeds the interval at which the
-/// clock asks, so the clock sees every commit.
+/// TTLs stop when the current wait is this much longer than the previous one. This is longer than the
+/// interval at which the TTL clock asks for the leader's report, so the clock sees every commit.
 const OVERDUE: Duration = Duration::from_millis(300);
 
 /// How many entries a voter may lack and still count as caught up. Under load some are always in
@@ -42,50 +43,56 @@ pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterProgress {
     pub(super) id: u64,
-    /// There are two sets while the voters change.
+    /// The voters: one set, or the old and the new set during a change of voters.
     pub(super) voters: Vec<BTreeSet<u64>>,
     pub(super) election_timeout: Duration,
     pub(super) stall_timeout: Duration,
     pub(super) waits: Waits,
+    /// This node's own report.
     pub(super) own: Report,
-    /// Set if this node's large packets reach no quorum.
+    /// Set if this node's large packets reach no quorum: see `replication_stall`.
     pub(super) cannot_replicate: bool,
     pub(super) others: BTreeMap<u64, Peer>,
 }
 
-/// Another member. Only a leader knows more than its report.
+/// What this node knows of another member. A node that does not lead knows only the `report`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
-    /// The time since it last answered a heartbeat or an append.
+    /// The time since the member last answered a heartbeat or an append; `None` if it never has.
     pub(super) silence: Option<Duration>,
+    /// How many entries of this node's log the member lacks.
     pub(super) lag: u64,
+    /// Whether the member lacks entries that this node has purged.
     pub(super) needs_snapshot: bool,
-    /// `None` if it has not answered the last request for one.
+    /// `None` if the member did not answer the last request for a report.
     pub(super) report: Option<Report>,
 }
 
 impl ClusterProgress {
-    /// The logs of this node, and of the members that it reaches.
+    /// The progress of the Raft log on this node, and on each member that this node reaches.
     fn logs(&self) -> BTreeMap<u64, LogProgress> {
         let mut logs = BTreeMap::from([(self.id, self.own.log)]);
         for (id, peer) in &self.others {
             if let Some(report) = &peer.report {
                 logs.insert(*id, report.log);
             } else if self.is_reachable(*id) {
-                // On a slow link, a report waits behind entries.
+                // The member answers heartbeats, so assume the best: on a slow link, its report waits
+                // behind entries.
                 logs.insert(*id, LogProgress::default());
             }
         }
         logs
     }
 
-    /// Whether member `id` answers this leader's heartbeats, of which it gets several in one timeout.
+    /// Whether member `id` has answered this leader within one election timeout. The leader sends several
+    /// heartbeats in that time.
     pub(crate) fn is_reachable(&self, id: u64) -> bool {
         let peer = self.others.get(&id);
         peer.is_none_or(|peer| is_reachable(peer.silence, self.election_timeout))
     }
 
-    /// The `time` of the fastest quorum that has `leader` in it. `None` if too few logs have such `room`.
+    /// How long the fastest quorum that includes `leader` takes: the `time` of its slowest log. Only logs
+    /// with at least `room` count, and the result is `None` if they form no such quorum.
     fn quorum_time(
         &self,
         leader: u64,
@@ -103,7 +110,7 @@ impl ClusterProgress {
         Some(slowest)
     }
 
-    /// How long a commit takes if this node leads. `None` if it could take no writes.
+    /// How long a commit takes if this node leads. `None` if this node could take no writes.
     fn own_commit_time(&self) -> Option<Duration> {
         self.own.apply_time?;
         self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| {
@@ -111,17 +118,18 @@ impl ClusterProgress {
         })
     }
 
-    /// The same if member `id` leads.
+    /// How long a commit would take if member `id` led. `None` if that member should not take over.
     fn commit_time_of(&self, id: u64) -> Option<Duration> {
         let report = self.others.get(&id)?.report.as_ref()?;
-        // Without this margin, disks that hover around their reserve would pass leadership around.
+        // A leader that lacks space gives way only to a member with ample space. Without this margin, nodes
+        // whose free space hovers around the reserve would pass leadership back and forth.
         if self.own.log.room < SpaceLevel::Writes && report.log.room < SpaceLevel::Ample {
             return None;
         }
         let mut logs = report.reaches.clone()?;
         logs.insert(id, report.log);
         if self.cannot_replicate {
-            // This node has entries that the member never gets, so it would not vote for that member.
+            // This node has entries that the member never gets, so this node would not vote for the member.
             logs.remove(&self.id);
         }
         let time = self.quorum_time(id, &logs, SpaceLevel::Writes, |log| log.sync_time)?;
@@ -150,8 +158,8 @@ impl ClusterProgress {
         self.own.apply_time.is_none() || log.room < SpaceLevel::Writes || log.sync_time >= TOO_SLOW
     }
 
-    /// The voter that should lead instead of this node. It is so much better that it would not give way
-    /// to this node in turn.
+    /// The voter that should lead instead of this node, if any. That voter must be so much better that it
+    /// would not give way to this node in turn.
     pub(crate) fn better_leader(&self) -> Option<u64> {
         let own = self.own_commit_time().unwrap_or(Duration::MAX);
         let apply = self.waits.apply.current;
@@ -214,9 +222,10 @@ impl ClusterProgress {
         })
     }
 
-    /// Why neither this leader nor its followers are ready.
+    /// Set if this leader completes no writes, to a message with the cause. Neither the leader nor its
+    /// followers are ready then.
     pub(super) fn outage(&self) -> Option<String> {
-        // Commits that are far apart end no outage, if every write still times out.
+        // An occasional commit does not end the outage, if every write still times out.
         let expected = self.waits.log.expected().max(self.waits.latency.expected());
         let is_out = self.waited() >= LONG_HANG
             || expected >= REQUEST_TIME
@@ -237,7 +246,8 @@ impl ClusterProgress {
         ))
     }
 
-    /// Whether a write on this leader would take longer than usual, so that no TTL may run.
+    /// Whether a write on this leader would take longer than usual. TTLs do not run then, because clients
+    /// could not renew their keys in time.
     pub(super) fn is_paused(&self) -> bool {
         let Waits {
             log, apply, commit, ..
@@ -285,7 +295,8 @@ impl ClusterProgress {
         self.unavailable_reason(id).or_else(|| match report {
             None => Some(format!("node {id} does not answer")),
             Some(report) if report.is_stalled => Some(format!("the disk of node {id} is stalled")),
-            // If the leader is full too, a restart stops no writes, and may be the way to a larger disk.
+            // A full voter counts only while the leader has space. If the leader is full too, a restart
+            // stops no writes, and the operator may need the restart to move to a larger disk.
             Some(report)
                 if report.log.room < SpaceLevel::Writes
                     && self.own.log.room >= SpaceLevel::Writes =>

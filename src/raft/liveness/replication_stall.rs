@@ -62,7 +62,7 @@ struct Monitor {
     backlog: Option<Backlog>,
 }
 
-/// Runs until it is dropped.
+/// Watches for a replication stall, and for its end. Runs until it is dropped.
 pub(crate) async fn watch(context: Context) {
     let mut monitor = Monitor {
         context,

@@ -106,13 +106,13 @@ impl Node {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Keeps [`status`](Self::status) from reporting a difference in the protection of the members'
-    /// APIs that is gone.
+    /// Rechecks the known differences in how the members protect their APIs, so that
+    /// [`status`](Self::status) does not report a difference that is gone.
     pub(crate) async fn recheck_differences(&self) {
         self.0.service.settings.recheck().await;
     }
 
-    /// Compares the protection of the members' APIs now, and notes in each how it differs.
+    /// Compares how the members protect their APIs now, and stores each member's differences in `members`.
     pub(crate) async fn note_differences(&self, members: &mut Members) {
         let addresses = members.members.iter().map(|it| (it.id, it.address.clone()));
         let mut found = self
@@ -186,11 +186,9 @@ impl Node {
         }
     }
 
-    /// Finds out what would keep the next start from migrating this node's data to SQLite.
-    /// `None` if the backend is not redb. Warns if the node would refuse writes after the migration.
-    ///
-    /// # Errors
-    /// When the state machine fails.
+    /// A dry run: finds out what would keep the next start from migrating this node's data to SQLite.
+    /// `None` if the backend is not redb. The string is a warning that the node would refuse writes after
+    /// the migration.
     pub(crate) async fn dry_run_with_warning(
         &self,
         backup: BackupKind,

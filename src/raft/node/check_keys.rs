@@ -1,6 +1,6 @@
-//! Refuses a write before it enters the log, if one of its keys may be on a corrupt page and cannot be read.
-//! In the log, that write would block all later ones. During a live migration, it would end this node and
-//! each of its starts.
+//! Refuses a write before it enters the log, if one of its keys cannot be read because of a corrupt page.
+//! Once in the log, such a write could not be applied, and would block all later writes. During a live
+//! migration, it would make this node exit, and every later start would fail on the same entry.
 
 use tokio::time::timeout;
 
@@ -13,16 +13,18 @@ use crate::raft::timing::REQUEST_TIME;
 use crate::store::StateMachine;
 use crate::telemetry::storage_failure::Operation;
 
+/// The keys that a write touches.
 #[derive(Default)]
 struct Keys {
-    /// The outcome of the write depends on these.
+    /// The keys that applying must read, because the outcome of the write depends on them.
     read: Vec<String>,
+    /// The keys that the write sets, whatever their old values are.
     overwritten: Vec<String>,
 }
 
 impl Node {
     pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
-        // A member that can repair itself leaves the write to an intact leader.
+        // A corrupt member that can repair itself needs no check: it leaves the write to an intact leader.
         let corruption = self.0.context.shared.corruption.now();
         let stays_corrupt =
             corruption.is_some_and(|corruption| corruption.repair == Repair::NoSoundMember);
@@ -33,7 +35,8 @@ impl Node {
             keys_of(&once.change, |never| match *never {})
         });
         let mut needed = keys.read;
-        // A live migration overwrites a key without reading its source.
+        // A live migration overwrites a key without reading the source file, so it needs no check of these
+        // keys.
         if stays_corrupt {
             needed.extend(keys.overwritten);
         }

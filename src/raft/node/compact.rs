@@ -16,14 +16,14 @@ use crate::telemetry::{events, milliseconds};
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.
     pub(crate) async fn compact(&self) -> Result<Compacted, CommandError> {
-        // A repair would hold the turn.
+        // Refuse at once during a repair, which holds the turn that `begin_compaction` would wait for.
         self.require_servable(Consistency::Stale)?;
         let Some(turn) = self.0.snapshot_files.begin_compaction().await else {
             let reason = "a compaction is under way; /status shows its progress";
             return Err(CommandError::NotYet(reason.to_owned()));
         };
         let node = self.clone();
-        // The thread keeps the turn, even if the caller no longer waits for the result.
+        // The thread owns `turn`, so no other copy begins even if the caller stops waiting for the result.
         let compacting = OPERATORS.run(move || {
             let compacted = compact(&node, turn.path());
             let discarded = store::discard_snapshot(turn.path());
@@ -46,7 +46,8 @@ impl Node {
     }
 }
 
-/// Makes the copy at `to`. The caller holds the turn, and removes what is left there.
+/// Compacts the state machine through a copy at `to`. The caller holds the `CompactionTurn`, and afterwards
+/// removes any file that is left at `to`.
 pub(super) fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
     node.0.context.shared.corruption.ensure_intact()?;
     let machine = &node.0.context.state_machine;
@@ -54,7 +55,7 @@ pub(super) fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError>
     // of the write-ahead log, and fails before any work is done if another program reads.
     machine.checkpoint()?;
     let (began, before) = (Instant::now(), machine.sizes().database);
-    // Closed at once: closing it later would drop SQLite's locks on the new state machine.
+    // Close the file at once: closing it later would drop SQLite's locks on the new state machine.
     drop(durable::create_new(to)?);
     let compacted = machine.compact(to, &|range, bytes| node.read_log(range, bytes))?;
     let after = machine.sizes().database;

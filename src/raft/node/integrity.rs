@@ -1,4 +1,5 @@
-//! The node's handle for what `corruption` decides and does.
+//! The node's methods for `corruption`: an operator's scrub, and how reads are refused or forwarded while
+//! the data is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::raft_log::LogError;
 use crate::store::{QueryResult, StateMachine, StorageError};
 use crate::telemetry::storage_failure::Operation;
 
-/// How often a scrub looks whether the corrupt entries that it has found are gone.
+/// How often an operator's scrub checks whether the corrupt log entries that it has found are purged.
 const PURGE_POLL: Duration = Duration::from_millis(50);
 
 /// Reads what earlier starts have recorded about corruption, scrubs and backups.
@@ -71,7 +72,8 @@ impl Node {
         self.0.context.shared.corruption.now().is_some()
     }
 
-    /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
+    /// Forwards a read that has failed here with `error` to another member, if corruption is the reason.
+    /// Otherwise, or if no member answers, returns `error`.
     pub(super) async fn read_elsewhere(
         &self,
         error: RequestError,
@@ -109,7 +111,7 @@ impl Node {
             read.map_err(|error| self.request_error(Operation::Read, error))
         });
         let read = tokio::select! {
-            // The check must begin, however soon a member answers.
+            // Poll the local read first, so that the row check begins even if a member answers at once.
             biased;
             read = here => read,
             Some(found) = forwarded_read::forward(context, target.clone(), consistency) => Ok(found),
@@ -141,7 +143,8 @@ impl Node {
         RequestError::Corrupt(self.0.context.gate.with_node_id(corruption))
     }
 
-    /// Runs a `read` of keys. It may find the corruption itself, so the node is asked afterwards, too.
+    /// Runs a `read` of keys, unless corruption forbids it. The read itself may discover the corruption, so
+    /// the check is repeated afterwards.
     pub(super) async fn if_servable<T>(
         &self,
         consistency: Consistency,
@@ -171,8 +174,8 @@ impl Node {
         self.0.context.log.corruption()
     }
 
-    /// Scrubs the state machine now. Corruption is a result, not an error. With `accept`, the rows get
-    /// a new checksum as they are, and become those of all members.
+    /// Scrubs the state machine now. Corruption is reported in the result, not as an error. With `accept`,
+    /// the rows get a new row checksum as they are, and replace the rows of all other members.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
         let context = &self.0.context;
         let corruption = &context.shared.corruption;
@@ -205,7 +208,8 @@ impl Node {
             }
             _ => {
                 let scrubbed = digests.scrubber.last().ok_or(RequestError::Stopping);
-                // The operator may restart the node next, and a start refuses corrupt entries.
+                // Wait until corrupt log entries are purged: the operator may restart the node next, and a
+                // start refuses a log with corrupt entries.
                 let discarded = async {
                     while self.0.context.log.corrupt_up_to().is_some() {
                         sleep(PURGE_POLL).await;

@@ -11,7 +11,8 @@ use crate::store::{
 };
 use crate::telemetry::storage_failure::Operation;
 
-/// A count reads so many keys or bytes at a time, which takes a few milliseconds.
+/// `count_keys` reads at most this many keys or [`COUNTED_BYTES`] at a time, which takes a few
+/// milliseconds.
 const COUNTED_KEYS: usize = 10_000;
 const COUNTED_BYTES: usize = 1 << 20;
 
@@ -102,8 +103,9 @@ impl Node {
         .await
     }
 
-    /// Counts a page at a time, because one long read would hold up checkpoints, and with them the writes.
-    /// A key that is added or removed meanwhile may or may not be counted.
+    /// Counts the keys with `prefix`. It reads a page at a time, because one long read would hold up
+    /// checkpoints, and with them the writes. A key that is added or removed meanwhile may or may not be
+    /// counted.
     pub(crate) async fn count_keys(
         &self,
         prefix: String,
@@ -149,7 +151,7 @@ impl Node {
         }
     }
 
-    /// Whether the data has a key; `false` if it cannot be read.
+    /// Whether this node's data has any key; `false` if the data cannot be read.
     pub(crate) async fn has_keys(&self) -> bool {
         let first = Range {
             limit: 1,
@@ -160,7 +162,7 @@ impl Node {
         page.is_ok_and(|page| !page.pairs.is_empty())
     }
 
-    /// How many keys have a ttl.
+    /// How many keys have a TTL.
     pub(crate) fn expiring_keys(&self) -> usize {
         self.0.context.timers.count()
     }

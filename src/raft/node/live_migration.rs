@@ -1,4 +1,5 @@
-//! What a live migration needs of a node, and what must wait for its switch.
+//! What a live migration needs from a node, and the check for requests that must wait until the migration
+//! has switched to SQLite.
 
 use std::ops::Range;
 
@@ -9,7 +10,8 @@ use crate::store::StorageError;
 use crate::telemetry::Chain;
 
 impl Node {
-    /// This node's [`ReadLog`](crate::store::ReadLog). It may wait for the disk.
+    /// Reads the entries in `range` from the Raft log, up to about `bytes`, as a
+    /// [`ReadLog`](crate::store::ReadLog) does. May wait for the disk.
     ///
     /// # Errors
     /// When the Raft log cannot be read.

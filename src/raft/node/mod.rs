@@ -1,5 +1,20 @@
-//! The node's handle: start, requests, status, stop.
-//! It uses all other modules, and none uses it.
+//! [`Node`], the handle through which the rest of Aspen uses a running Raft node.
+//!
+//! This file starts the node: it opens the log, builds the other parts of `raft`, connects them, and spawns
+//! their background tasks. It also has the requests for snapshots, backups, digests and readiness. Each
+//! submodule adds methods to `Node` for one topic:
+//!
+//! - `keys`: writes and reads of keys.
+//! - `check_keys`: refuses a write whose keys cannot be read, before it enters the log.
+//! - `watch`: watches of keys.
+//! - `status`: what the node reports about itself.
+//! - `admin_commands`: an operator's commands for members and leadership, and the dry run of a migration.
+//! - `set_voters`: replaces the set of voters, one member at a time.
+//! - `integrity`: scrubs, and how requests are served while the data is corrupt.
+//! - `compact`: compacts the state machine's file.
+//! - `page_checksums`: adds page checksums to a SQLite file that lacks them.
+//! - `live_migration`: what a live migration needs from the node.
+//! - `stop`: transfers leadership, stops consensus and closes the files.
 
 mod admin_commands;
 mod check_keys;
@@ -80,12 +95,13 @@ struct RunningNode {
     router: Router,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
-    /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
+    /// Set if `restore` or `new-cluster` bootstrapped this cluster from the data of another cluster.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
     maintenance_tasks: [AbortHandle; 8],
     lag: OwnLag,
     backup_reach: Arc<BackupReach>,
+    /// Answers the requests of other members, and holds the parts that those requests need.
     service: Arc<Service>,
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
@@ -117,7 +133,8 @@ impl Node {
             options.expects_peers && opened.founding.is_some_and(|it| it.is_first_start);
         let node = Self::start_on(opened, dir, state_machine, options).await?;
         if may_replace_cluster {
-            // The leader of the old cluster calls within this time, and is fenced before a client is served here.
+            // This cluster may replace an old one whose leader still runs. That leader calls this node
+            // within this time, and so is fenced before this node serves a client.
             tokio::time::sleep(network::CONNECT_TIME).await;
         }
         if may_be_member {
@@ -274,11 +291,8 @@ impl Node {
         computed.map_err(|error| self.request_error(Operation::Digest, error))
     }
 
-    /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
-    /// `None` if this node has applied more already, or does not reach that entry soon.
-    ///
-    /// # Errors
-    /// When the state machine fails.
+    /// Computes the digests at the entry `index`, so that nodes can be compared under write load; `None` if
+    /// this node has applied more already, or does not reach that entry soon.
     pub(crate) async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
         let digests = self.0.service.comparison.digests();
         let computed = digests.compute_at(index, |_| WholeRead::Digest).await;
@@ -295,7 +309,8 @@ impl Node {
         self.require_servable(Consistency::Linearizable)?;
         let context = &self.0.context;
         let waits = *context.shared.waits.lock();
-        // A leader would have given way to a better member, so a load balancer may have no other node.
+        // A leader with slow syncs stays ready. It would have given way if a better member existed, so a
+        // load balancer may have no other node to use.
         let is_too_slow = !is_leader(&context.raft) && waits.sync.current >= TOO_SLOW;
         let mut health = context.gate.refresh_health();
         if !is_too_slow && waits.for_disk() < LONG_HANG {
@@ -457,7 +472,7 @@ fn start_maintenance(
     ]
 }
 
-/// What answers the other members.
+/// Builds the service that answers the requests of other members.
 fn peer_service(
     dir: &DataDir,
     options: &Options,

@@ -1,8 +1,10 @@
-//! Gives a SQLite database without page checksums a compaction, which adds them. Such a file comes from a
-//! legacy node or a release before 0.7.0, also as a snapshot.
+//! Adds page checksums to a SQLite database that lacks them, by compacting it. Such a file comes from a
+//! legacy node or from a release before 0.7.0, either in the data directory or as a snapshot.
 //!
-//! 1. A scrub gives the rows a checksum, if they have none. The copy is then compared with it.
-//! 2. The compaction makes its copy at `DataDir::exchange_path`, and exchanges the two names.
+//! 1. A scrub computes the row checksum, if the file has none. The copy is later compared with that
+//!    checksum.
+//! 2. The compaction makes its copy at `DataDir::exchange_path`, and then exchanges the names of the copy
+//!    and the database.
 //! 3. The former database becomes a backup. After a kill, the next start does this step.
 
 use std::sync::{Arc, Weak};
@@ -19,11 +21,12 @@ use crate::os::blocking_pool::{OPERATORS, blocking};
 use crate::store::StorageError;
 use crate::telemetry::{Chain, events};
 
-/// How often the node looks whether the file needs checksums, and whether there is room for them.
+/// How often the node checks whether the file needs page checksums, and whether the disk has room for a
+/// copy.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a failed attempt is also this many times as long as the attempt took.
+/// The pause after an attempt is [`POLL_INTERVAL`], plus this many times the duration of the attempt.
 const PAUSE_FACTOR: u32 = 20;
-/// The share of the scrub in the progress.
+/// The percentage of the reported progress that step 1 accounts for.
 const SCRUB_PERCENT: u64 = 50;
 
 impl Node {
@@ -39,7 +42,7 @@ impl Node {
         first_attempt
     }
 
-    /// How far an attempt is.
+    /// The progress of the current attempt to add page checksums, from 0 to 99.
     pub(crate) async fn page_checksums_percent(&self) -> u64 {
         let scrubber = &self.0.service.comparison.digests().scrubber;
         if let Some(percent) = scrubber.percent() {
@@ -56,7 +59,7 @@ impl Node {
         percent.await.ok().flatten().unwrap_or(0).min(99)
     }
 
-    /// About the size of a copy. It waits for the disk.
+    /// An estimate of the size of a compacted copy. Waits for the disk.
     fn live_bytes(&self) -> u64 {
         let machine = &self.0.context.state_machine;
         let sizes = machine.sizes();
@@ -64,7 +67,8 @@ impl Node {
         bytes.saturating_sub(machine.reclaimable().unwrap_or(0))
     }
 
-    /// Both files stay, so the copy must not bring the node close to refusing writes.
+    /// Fails unless the disk has room for the copy and for twice the reserve. The former file may stay as a
+    /// backup, so the copy must not bring the node close to refusing writes.
     fn require_room_for_checksums(&self) -> Result<(), StorageError> {
         let space = &self.0.context.space;
         let Some(now) = space.free() else {
@@ -97,7 +101,7 @@ impl Node {
         let node = self.clone();
         let adding = OPERATORS.run(move || {
             let _turn = turn;
-            // An operator's compaction, or a snapshot, may have come first.
+            // An operator's compaction, or a snapshot, may have added the page checksums meanwhile.
             if !node.lacks_page_checksums() {
                 return Ok(());
             }
@@ -130,7 +134,8 @@ async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
     let Some(node) = running.upgrade().map(Node) else {
         return;
     };
-    // A file that lacks checksums only later is a snapshot, and its sender has the data.
+    // Only the file that the node started with is kept as a backup. A file that lacks page checksums later
+    // has arrived as a snapshot, and the sender still has that data.
     let mut keeps_former = node.lacks_page_checksums();
     // If this fails, the next start tries again.
     let _ = blocking(move || node.finish_exchange(true)).await;
@@ -146,7 +151,8 @@ async fn run(running: Weak<RunningNode>, attempted: oneshot::Sender<()>) {
             if matches!(error, StorageError::Closed) {
                 return;
             }
-            // A reader may stay for months, and some are noticed only after the whole copy is made.
+            // Do not retry: another program may keep the database open for months, and some readers are
+            // noticed only after the whole copy is made.
             if matches!(error, StorageError::InUse { .. }) {
                 return warn(
                     &error,

@@ -12,7 +12,7 @@ use crate::raft::membership::limits::MAX_VOTERS;
 use crate::raft::{CommandError, Member, Members};
 
 impl Node {
-    /// Promotes the learners in `voters`, and removes the voters that it lacks. `members` is the
+    /// Promotes the learners that are in `voters`, and removes the voters that are not. `members` is the
     /// leader's current list. After an error, the completed steps stay in effect.
     pub(crate) async fn set_voters(
         &self,
@@ -35,7 +35,7 @@ impl Node {
     }
 }
 
-/// The learners to promote and the voters to remove, in their order.
+/// The learners to promote and the voters to remove, in the order of the steps.
 fn plan(
     members: &Members,
     voters: &BTreeSet<u64>,

@@ -31,8 +31,8 @@ pub struct RaftStatus {
     /// The members that are not known to support the next feature level, and so prevent its use.
     /// Empty if this release supports no higher level.
     pub(crate) feature_level_waits_for: Vec<u64>,
-    /// This node's membership: `voter`, `learner`, `joining` (not yet a
-    /// member), `removed`, or `barred`.
+    /// This node's membership: `voter`, `learner`, `joining` (not yet a member), `removed`, or `barred`
+    /// (the API's word for fenced).
     pub membership: &'static str,
     /// Why this node takes no part, if it is fenced.
     pub(crate) barred: Option<String>,
@@ -86,10 +86,10 @@ pub struct RaftStatus {
     /// How far this node is behind its cluster, if entries wait for seconds to be applied.
     pub(crate) behind: Option<String>,
     pub(crate) integrity: Integrity,
-    /// For whom a new cluster waits, and one error for each member to which the last connection
-    /// attempt failed.
+    /// Which initial members a new cluster still waits for, and one error for each member to which the last
+    /// connection attempt failed.
     pub(crate) peer_errors: Vec<String>,
-    /// How this node's cluster was founded, if it was founded on the data of another cluster.
+    /// How this node's cluster was bootstrapped, if it began with the data of another cluster.
     pub(crate) recovery: Option<RecoveryRecord>,
     /// The fatal error that has stopped consensus, if there is one. The node then exits soon.
     pub failed: Option<String>,
@@ -107,7 +107,7 @@ impl Node {
         self.0.context.peers.address(member.id, &member.address)
     }
 
-    /// With an absolute path.
+    /// The data directory, with an absolute path.
     pub(crate) fn data_dir(&self) -> DataDir {
         DataDir::new(self.0.context.space.dir()).absolute()
     }
@@ -138,7 +138,8 @@ impl Node {
         known.identities.read().to_record().into_keys().collect()
     }
 
-    /// The keys of the tokens that are set, apart from those of clients.
+    /// The configuration keys of the API tokens that are set, such as `http.admin_token`. The tokens of
+    /// individual clients are left out.
     pub(crate) fn token_settings(&self) -> Option<Vec<String>> {
         let roles = self.0.service.settings.own_settings()?.api.roles;
         let mut keys = Vec::new();
@@ -160,7 +161,8 @@ impl Node {
         matched.as_ref().map(to_log_id)
     }
 
-    /// The position to report for `index` where an operator compares it with that before a restart.
+    /// The index to report for `index` where an operator compares it with the index before a restart. It
+    /// leaves out the empty entries that the starts of an only voter append: see `start::only_voter`.
     pub(crate) fn without_resume_entries(&self, index: u64) -> u64 {
         self.0.context.shared.run.without_resume_entries(index)
     }
@@ -185,7 +187,7 @@ impl Node {
         members
     }
 
-    /// Why this node's entries cannot reach a quorum, if it has found that as the leader.
+    /// Why this node's entries cannot reach a quorum, if it detected a replication stall while it led.
     pub(crate) fn replication_stall(&self) -> Option<String> {
         self.0.context.peers.replication_stall()
     }

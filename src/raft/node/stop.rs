@@ -1,4 +1,4 @@
-//! How a node stops: it hands leadership over, then stops consensus, then closes its files.
+//! How a node stops: it transfers leadership, then stops consensus, then closes its files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::raft::liveness::leadership_transfer;
 use crate::raft::start_error::StartError;
 use crate::telemetry::events;
 
-/// How long a stopping node waits, after the hand-over, to answer the writes that other nodes
+/// How long a stopping node waits, after the leadership transfer, to answer the writes that other nodes
 /// forwarded to it. It must apply those writes first, so this time allows for a slow disk.
 const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
@@ -136,8 +136,9 @@ impl Node {
                 "Consensus did not shut down cleanly"
             );
         }
-        // openraft does not wait for the entries that are being applied, and the saved history must
-        // have their effects. A repair holds this lock for long, and discards the history anyway.
+        // Wait for the entries that are being applied: openraft does not, and the saved watch history must
+        // have their effects. A corrupt node does not wait, because a repair holds this lock for a long
+        // time, and discards the history anyway.
         let _no_more_entries = match node.context.shared.corruption.now() {
             None => Some(node.last_given.lock().await),
             Some(_) => None,

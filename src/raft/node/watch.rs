@@ -8,18 +8,19 @@ use crate::raft::router::Confirmation;
 use crate::raft::watch::history::{HistoryFloor, WatchCursor};
 use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
 
-/// "Nothing has changed" may be this much out of date.
+/// When a watcher is told that nothing has changed, that answer may be this much out of date.
 const MAX_LAG: Duration = Duration::from_secs(5);
 
 /// Why a watch cannot begin or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
-    /// Changes have left the history.
+    /// The history no longer has the requested changes. It has those after this index.
     #[error(
         "this node has only the changes after index {0}; read the keys again, and watch from there"
     )]
     Gone(u64),
-    /// No member has applied the entry.
+    /// The watch was to begin after an entry that the cluster does not have. This is the cluster's last
+    /// index.
     #[error(
         "after is beyond the cluster's last index, {0}; if the cluster was restored from a backup, read the keys again"
     )]
@@ -29,7 +30,7 @@ pub enum WatchError {
     Request(#[from] RequestError),
 }
 
-/// The changes of some keys, in order, each once.
+/// A stream of the changes of some keys. Each change is delivered once, in log order.
 pub struct Watch {
     node: Node,
     cursor: WatchCursor,
@@ -87,11 +88,13 @@ impl Watch {
         }
     }
 
-    /// Fails if this node is cut off or removed: to a watcher, that looks like keys that never change.
+    /// Fails if this node is cut off from its cluster or removed. Without this check, a watcher could not
+    /// tell such a node from keys that never change.
     pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
         let (node, recent) = (&self.node.0, Consistency::Bounded(MAX_LAG));
         match node.router.confirmation(recent) {
-            // A read, because many watchers ask at once, and reads share their rounds.
+            // Check with a read, because many watchers ask at once, and reads share their confirmation
+            // rounds.
             Some(_) => node.reads.get(String::new(), recent).await.map(drop),
             None => Ok(()),
         }

@@ -1,10 +1,10 @@
-//! Digests of this node's data, now or at a given log entry.
+//! Digests of this node's data, now or at a given log entry. A digest is a checksum of rows in key order.
 //!
-//! Two nodes can be compared only when both have applied the same entries. Under write load, two
-//! nodes are rarely at the same entry at the same time. So the caller names a future entry, and
-//! each node pauses applying after that entry. The pause ends when the state machine has opened a
-//! view (a consistent, read-only state of its data), which takes milliseconds. The node then reads
-//! the view while applying continues.
+//! Two nodes can be compared only when both have applied the same entries. Under write load, two nodes are
+//! rarely at the same entry at the same time. So the caller names a future entry, and each node pauses
+//! applying after that entry. The pause ends when the state machine has opened a view (a consistent,
+//! read-only state of its data), which takes milliseconds. The node then reads the view while applying
+//! continues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,10 +78,11 @@ impl Barrier {
     }
 }
 
-/// How the data is read.
+/// How all data is read: only for its digests, or in a scrub.
 pub(crate) enum WholeRead {
     Digest,
-    /// A scrub, which yields the same digests. With `accept`, it takes the rows as they are.
+    /// A scrub, which yields the same digests. `turn` keeps other scrubs out. With `accept`, the scrub
+    /// takes the rows as they are, and gives them a new row checksum.
     Scrub {
         turn: OwnedMutexGuard<()>,
         accept: bool,
@@ -103,7 +104,7 @@ impl Digests {
         }
     }
 
-    /// Scrubs the current data, after a scrub that is under way. Stops when the future is dropped.
+    /// Waits for any running scrub, and then scrubs the current data. Stops when the future is dropped.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<StateDigests, StorageError> {
         let turn = Arc::clone(&self.scrubber.turn).lock_owned().await;
         Ok(self
@@ -112,7 +113,7 @@ impl Digests {
             .0)
     }
 
-    /// Scrubs if the rows have no checksum, and a scrub that is under way does not give them one.
+    /// Waits for any running scrub, and then scrubs if the file still has no row checksum.
     pub(crate) async fn scrub_if_unchecked(&self) -> Result<(), StorageError> {
         let turn = Arc::clone(&self.scrubber.turn).lock_owned().await;
         let machine = Arc::clone(&self.scrubber.machine);
@@ -125,7 +126,8 @@ impl Digests {
         Ok(())
     }
 
-    /// A scrub, unless one is under way: a comparison cannot wait for that.
+    /// Chooses a scrub, or only digests if another scrub is running: a comparison cannot wait for that
+    /// scrub.
     pub(crate) fn scrub_if_idle(&self) -> WholeRead {
         let turn = Arc::clone(&self.scrubber.turn).try_lock_owned();
         turn.map_or(WholeRead::Digest, |turn| WholeRead::Scrub {

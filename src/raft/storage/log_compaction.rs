@@ -1,9 +1,9 @@
-//! Decides when the log is purged. The decision depends on the log's size in bytes, not on the
-//! number of entries, because bytes fill the disk. openraft's own policy is off. openraft still
-//! checks every purge: an entry stays if no snapshot covers it, or if it is being sent to a peer.
+//! Decides when the log is purged. The decision depends on the log's size in bytes, not on the number of
+//! entries, because bytes fill the disk. openraft's own policy is off. openraft still checks every purge:
+//! an entry stays if no snapshot covers it, or if it is being sent to a peer.
 //!
-//! A node without other members also keeps the entries since its last backup while it has room, because
-//! nothing else could repair it.
+//! A node without other members also keeps all entries since its last backup, as long as the disk has room.
+//! That backup and those entries are the only source from which such a node can be repaired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,10 @@ use crate::raft::types::Types;
 use crate::raft_log::Log;
 use crate::telemetry::events;
 
-/// How often the log's size is checked while entries come. The file keeps the largest size that it
-/// ever had, and large values add megabytes to it in this time.
+/// How often the log's size is checked while entries arrive. The interval is short, because large values
+/// add megabytes to the file even in this time, and the file keeps the largest size that it ever had.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
-/// How often it is checked otherwise: the size to keep may have changed.
+/// How often the size is checked while no entries arrive, because the size to keep may have changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A snapshot that is not complete after this time is requested again.
@@ -45,14 +45,17 @@ const SLACK: u64 = 4;
 /// snapshot, and never catch up.
 const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
-/// A lack of space purges nothing until the log has grown by this much since. The reserve covers that.
+/// After disk space has become short, the log may grow by this many bytes before it is purged for that
+/// reason. The disk reserve covers this growth.
 const GROWTH_WHILE_SHORT: u64 = 512 << 10;
 
-/// openraft delays a purge while it sends those entries, and then does it unasked.
+/// How long a caller waits for a purge. openraft delays a purge while it sends those entries to a peer, and
+/// then completes the purge without a new request.
 pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Decides how much of the log a lack of disk space may take. A purge gives next to nothing back to the
-/// file system: it only lets new entries reuse the file. So a log that does not grow stays for a repair.
+/// Decides how far a lack of disk space shortens the log. A purge returns almost no space to the file
+/// system; it only lets new entries reuse the file. So a log that does not grow is not purged, and its
+/// entries stay available for a repair.
 #[derive(Default)]
 struct SpaceLimit {
     /// The last entry at the time when space became short.
@@ -60,7 +63,7 @@ struct SpaceLimit {
 }
 
 impl SpaceLimit {
-    /// The bytes that the log may keep, if the disk has room for `most`.
+    /// The bytes that the log may keep if the disk has room for `most` bytes; `u64::MAX` for no limit.
     fn bytes(&mut self, log: &Log, most: u64) -> u64 {
         if !is_worth_purging(log, most) {
             self.short_since = None;
@@ -122,7 +125,8 @@ impl Purger {
                 let _ = blocking(move || backups.look_in_data_dir()).await;
             }
             let _purging = purging.lock().await;
-            // No snapshot would reach these entries, and the repair needs `purging`.
+            // Give up the purge if corruption makes the state machine skip entries. No snapshot would cover
+            // the skipped entries, and the repair needs the `purging` lock.
             tokio::select! {
                 biased;
                 () = corruption.until_behind() => {}
@@ -148,8 +152,9 @@ impl Purger {
         if self.last_to_purge().is_none() {
             return;
         }
-        // With assumed sizes, the purge could take entries that a repair needs. If some cannot be read,
-        // it still has to bound the log.
+        // Measure the entries first. Until then their sizes are estimates, and the purge could remove
+        // entries that a repair needs. If some entries cannot be read, purge anyway: the log must stay
+        // bounded.
         let to_measure = self.context.log.clone();
         let _ = blocking(move || to_measure.measure_entries()).await;
         let Some(upto) = self.last_to_purge() else {
@@ -174,7 +179,7 @@ impl Purger {
         }
     }
 
-    /// `None` while no purge is worthwhile.
+    /// The last index to purge; `None` while no purge is worthwhile.
     fn last_to_purge(&mut self) -> Option<u64> {
         let log = &self.context.log;
         let room = self.limit.bytes(log, self.context.space.most_for_log());
@@ -193,11 +198,13 @@ impl Purger {
         (first > first_entry(log)).then(|| first - 1)
     }
 
-    /// Where a repair would begin to read the log: after the last backup, or else after one that was made
-    /// but is not known to be kept. Empty for a member of a cluster.
+    /// The indexes at which a repair could begin to read the log, best first: after the last stored backup,
+    /// then after a backup that was made but is not known to be stored. Empty if this node has peers, which
+    /// can repair it.
     fn first_for_repair(&self) -> impl Iterator<Item = u64> + use<> {
         let after = |index: u64| index + 1;
-        // Without a backup, a repair needs every entry. A lower setting opts out of that.
+        // Without a backup, a repair needs every entry. An operator who sets `raft.log_keep` below the
+        // default opts out of keeping them all.
         let whole_log = (self.keep >= DEFAULT_LOG_KEEP).then_some(0);
         let kept = self.backups.last().map(after).or(whole_log);
         let is_alone = self.context.shared.corruption.is_alone();
@@ -218,7 +225,8 @@ fn is_worth_purging(log: &Log, keep: u64) -> bool {
 /// Returns once the entries up to `index` may be purged.
 async fn raise_floor(raft: &Raft, floor: &PurgeFloor, index: u64) -> Result<(), RequestError> {
     snapshot_up_to(raft, Some(index)).await?;
-    // That snapshot may be from a time when the state machine relied on the log.
+    // That snapshot may date from a time when the state machine relied on the log, and then it has not
+    // raised the floor.
     while !floor.allows(index) {
         let triggered = raft.trigger().snapshot().await;
         triggered.map_err(|_| RequestError::Stopping)?;

@@ -37,11 +37,12 @@ use crate::raft_log::{Done, Log};
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
 
-/// The maximum size of the entries in one message to a peer, unless it has only one. A link of 2 Mbit/s
-/// carries it in a second, and it fits the smallest disk reserve: a follower takes a message whole.
+/// The maximum size of the entries in one message to a peer, unless the message has only one entry. A link
+/// of 2 Mbit/s carries this size in a second. It also fits into the smallest disk reserve, which matters
+/// because a follower accepts a message whole or not at all.
 const MAX_MESSAGE_BYTES: u64 = 256 << 10;
 
-/// How much is read at a time of the entries that are to be applied.
+/// How many bytes of entries `entries_stream` reads at a time.
 const APPLY_READ_BYTES: u64 = 2 << 20;
 
 /// Entries in memory are read on the event loop up to this total size, because decoding them is
@@ -51,7 +52,7 @@ const SMALL_BYTES: u64 = 1 << 20;
 /// The log as openraft sees it.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    /// This node.
+    /// This node's ID.
     id: u64,
     pub(crate) log: Log,
     durable: watch::Sender<Durable>,
@@ -212,7 +213,8 @@ impl RaftLogStorage<Types> for LogStore {
             ..vote
         };
         if vote.committed && self.log.vote() == Some(candidacy) {
-            // After an error, the winner's first entry stops the node.
+            // An error can be ignored here: appending the winner's first entry then fails, and stops the
+            // node.
             self.log.save_vote(vote, Box::new(drop));
             return Ok(());
         }

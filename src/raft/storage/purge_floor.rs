@@ -1,8 +1,8 @@
-//! The last entry that the Raft log may lose, because the state machine holds it durably.
+//! The last entry that may be purged from the Raft log, because the state machine holds it durably.
 //!
-//! openraft takes every snapshot for durable. That is wrong while the state machine
-//! [relies on the log](crate::store::StateMachine::relies_on_log). So only the state machine's own
-//! word raises this floor, and `log_storage` refuses a purge above it.
+//! openraft assumes that every snapshot is durable. That is wrong while the state machine [relies on the
+//! log](crate::store::StateMachine::relies_on_log). So the floor rises only to an entry that the state
+//! machine itself has reported as durable, and `log_storage` refuses a purge above the floor.
 
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! Bounds the memory of committed entries that wait for the state machine.
 //!
-//! openraft reads up to 1,024 of them ahead, whatever their size, besides as many that it is
-//! applying. Behind a slow or locked state machine, large writes would take gigabytes. So the log
-//! gives openraft a placeholder for a large write, and the state machine reads that write again
-//! when its turn comes. Placeholders only pass through `entries_stream`, which openraft calls for
-//! no other purpose than to apply entries.
+//! openraft reads up to 1,024 entries ahead, whatever their size, in addition to up to 1,024 that it is
+//! applying. Behind a slow or locked state machine, large writes would take gigabytes. So the log gives
+//! openraft a placeholder for a large write, and the state machine reads that write again when its turn
+//! comes. Placeholders only pass through `entries_stream`, which openraft calls for no other purpose than
+//! to apply entries.
 
 use std::io;
 
@@ -20,7 +20,8 @@ use crate::store::disk_reserve::key_count;
 /// The largest write that waits in memory: 2,048 of them take 64 MiB.
 const MAX_WAITING_BYTES: usize = 32 << 10;
 
-/// A real write that equals it is merely read twice.
+/// Stands in for a large write. A real write that equals the placeholder is harmless: it is only read
+/// twice.
 const PLACEHOLDER: Request = Request::SetMulti { pairs: Vec::new() };
 
 /// About how much memory a write takes. Small keys take much more than their own bytes.
@@ -38,7 +39,8 @@ pub(super) fn without_large_write(mut entry: RaftEntry) -> RaftEntry {
     entry
 }
 
-/// The entry as the log holds it. A committed entry stays there until it is applied.
+/// Replaces a placeholder with the real write from the log. A committed entry stays in the log until it is
+/// applied, so the write is still there.
 pub(super) async fn with_write(entry: RaftEntry, log: &Log) -> io::Result<RaftEntry> {
     if !matches!(&entry.payload, EntryPayload::Normal(request) if *request == PLACEHOLDER) {
         return Ok(entry);

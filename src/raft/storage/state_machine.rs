@@ -74,8 +74,8 @@ pub(crate) enum SnapshotData {
 
 pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, RaftMembership, SnapshotData>;
 
-/// The last entry that openraft has given to the state machine, applied or skipped. Whoever changes
-/// the state machine holds the lock.
+/// The last entry that openraft has given to the state machine, whether it was applied or skipped. Code
+/// that applies entries or installs a snapshot holds this lock meanwhile.
 pub(crate) type LastGiven = Arc<Mutex<Option<LogId>>>;
 
 /// The state machine as openraft sees it.
@@ -89,7 +89,8 @@ pub(crate) struct RaftAdapter {
     pub(crate) history: Arc<WatchHistory>,
     pub(crate) timers: Arc<ExpiryTimers>,
     pub(crate) last_given: LastGiven,
-    /// Those of skipped entries. openraft takes one that is dropped for its own end.
+    /// The responders of entries that corruption made this node skip. They are kept, because openraft
+    /// treats a dropped responder as a sign that it has shut down.
     pub(crate) unanswered: Vec<ApplyResponder<Types>>,
     /// Applies entries.
     pub(crate) worker: Worker,
@@ -130,7 +131,9 @@ impl RaftAdapter {
         }
     }
 
-    /// For content that the state machine has not got from this process's entries.
+    /// Restarts the watch history and the TTL timers from the state machine's current data. This is needed
+    /// when the data has not come from entries that this process applied: at the start, and after a
+    /// snapshot.
     async fn restart_history_and_timers(&self) -> io::Result<()> {
         let applied = self.state_machine.applied().last_applied;
         self.history.restart(applied.map_or(0, |last| last.index));
@@ -169,8 +172,9 @@ impl RaftAdapter {
         }
     }
 
-    /// A start must get by with the space that the write gate keeps free. Small puts to scattered
-    /// keys take a hundred times their size in a transaction.
+    /// Applies `entries` in small transactions, with checkpoints between them, because a start must get by
+    /// with the space that the write gate keeps free. In one transaction, small puts to scattered keys take
+    /// a hundred times their own size.
     async fn apply_in_little_space(&mut self, mut entries: Vec<Entry>) -> io::Result<()> {
         while !entries.is_empty() {
             let mut bytes = 0;
@@ -186,8 +190,8 @@ impl RaftAdapter {
         Ok(())
     }
 
-    /// Moves the state machine to `position`, beyond the end of the log, as if a snapshot with the
-    /// same rows had come. A crash leaves it durable at either place.
+    /// Moves the state machine to `position`, beyond the end of the log, as if a snapshot with the same
+    /// rows had been installed. After a crash, the state machine is at either the old or the new position.
     pub(crate) async fn skip_to(&mut self, position: LogId) -> io::Result<()> {
         let log = self.log.clone();
         self.blocking(move |machine, shared| {
@@ -229,7 +233,8 @@ impl RaftAdapter {
         Ok(())
     }
 
-    /// `None` if the entries are skipped.
+    /// Applies `entries` in one transaction, and returns their outcomes; `None` if corruption makes the
+    /// node skip them.
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Option<Vec<Outcome>>> {
         debug_assert!(
             entries.is_sorted_by(|a, b| a.log_id.index < b.log_id.index),
@@ -349,7 +354,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
             let entry = read_ahead::with_write(entry, &self.log).await?;
             let is_at_barrier = self.barrier.is_at(entry.log_id.index);
             if let EntryPayload::Normal(request) = &entry.payload {
-                // With small keys, a batch could otherwise overrun the history at once.
+                // Count the size in memory, or one batch of small keys could overflow the watch history.
                 bytes += read_ahead::bytes_in_memory(request);
             }
             batch.push((entry, responder));
@@ -373,8 +378,8 @@ impl RaftStateMachine<Types> for RaftAdapter {
         }
     }
 
-    /// The snapshot was received and checked in `network/snapshot.rs`. The backend replaces its data
-    /// with the snapshot; for SQLite, see `src/store/sqlite/snapshot.rs`.
+    /// The snapshot was received and checked in `snapshot::receive`. The backend replaces its data with the
+    /// snapshot; for SQLite, see `store::sqlite::snapshot`.
     async fn install_snapshot(
         &mut self,
         meta: &RaftSnapshotMeta,
@@ -435,8 +440,9 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// Persists the state machine, and returns its snapshot metadata for openraft; `None` if
-    /// nothing was applied. Only the floor says how much of it is durable.
+    /// Persists the state machine, and returns its snapshot metadata for openraft; `None` if nothing was
+    /// applied. The metadata may name entries that are not durable yet: only the [`PurgeFloor`] says which
+    /// entries are.
     async fn persist(self) -> io::Result<Option<RaftSnapshotMeta>> {
         let persisting = blocking(move || {
             // Read this first, so that `persist` covers it.

@@ -1,33 +1,38 @@
-//! The time that counts for ttls: how long this node has seen its cluster work, in milliseconds.
+//! The clock for TTLs: for how many milliseconds this node has seen its cluster work.
 //!
-//! It follows the monotonic clock, but stops [`MAX_SILENCE`] after the last sign of a majority, since
-//! no client can renew without one. It never runs faster than real time, and a write is stamped after
-//! its commit. So no key is due early.
+//! The clock follows the monotonic clock, but stops [`MAX_SILENCE`] after the last sign of a majority,
+//! because no client can renew a key without a majority. A TTL counts from the write's *stamp*: a reading
+//! of this clock that is taken after the write's commit. The clock never runs faster than real time, so no
+//! key is due early.
 //!
-//! The clock and a few of the stamps are saved together, and a restart goes on from them. An older
-//! copy only makes keys seem younger.
+//! The clock and a sample of the stamps are saved together, and a restart continues from them. If the saved
+//! record is out of date, keys only seem younger than they are.
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::telemetry::milliseconds;
 
+/// For how many milliseconds the clock keeps running after the last [`ExpiryClock::confirm`].
 pub(crate) const MAX_SILENCE: u64 = 1000;
-/// A write that lost its own stamp seems younger by this much, or by its age over [`PRECISION`].
+/// Only one stamp is kept for each interval of this many milliseconds. A write whose stamp was dropped uses
+/// the next later stamp. So it seems younger by up to this interval, or by up to its age divided by
+/// [`PRECISION`].
 const STAMP_INTERVAL: u64 = 500;
-/// About 1,000 stamps then cover a year of steady writes.
+/// Old stamps are thinned out to a distance of their age divided by this number. About 1,000 stamps then
+/// cover a year of steady writes.
 const PRECISION: u64 = 64;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct ExpiryClock {
-    /// The time at `confirmed`.
+    /// The clock's reading at the instant `confirmed`.
     time: u64,
-    /// An index, and a time at which the entries up to it were committed. Both ascend.
+    /// Pairs of an index and a reading at which all entries up to that index were committed. Both ascend.
     stamps: Vec<(u64, u64)>,
-    /// `None` until the cluster has worked in this process.
+    /// When the cluster was last seen to work; `None` if this process has not seen that yet.
     #[serde(skip)]
     confirmed: Option<Instant>,
-    /// The time at which the clock last stood still.
+    /// The reading at which the clock last stood still.
     #[serde(skip)]
     stopped_at: u64,
 }
@@ -41,7 +46,7 @@ impl ExpiryClock {
         self.time + self.silence().map_or(0, |it| it.min(MAX_SILENCE))
     }
 
-    /// The time of the last outage or start; now, while it lasts.
+    /// The clock's reading at the last outage or start. During an outage, this is the current reading.
     pub(crate) fn last_outage(&self) -> u64 {
         match self.silence() {
             Some(..=MAX_SILENCE) => self.stopped_at,
@@ -59,7 +64,8 @@ impl ExpiryClock {
         (self.time, self.stopped_at) = (time, stopped_at);
     }
 
-    /// A time at which the entry at `index` was committed already. The entry must be applied.
+    /// The stamp of the entry at `index`: a reading at which the entry was already committed. The entry
+    /// must be applied.
     pub(crate) fn stamp(&mut self, index: u64) -> u64 {
         let later = self.stamps.partition_point(|(it, _)| *it < index);
         if let Some((_, time)) = self.stamps.get(later) {
@@ -72,7 +78,7 @@ impl ExpiryClock {
         now
     }
 
-    /// Drops each stamp whose neighbours are close together for their age, and encodes the clock.
+    /// Thins out the stamps (see [`PRECISION`]), and encodes the clock as JSON.
     pub(crate) fn encode(&mut self) -> serde_json::Result<Vec<u8>> {
         let (time, mut stamps) = (self.now(), Vec::<(u64, u64)>::new());
         for &(index, at) in &self.stamps {

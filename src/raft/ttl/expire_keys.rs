@@ -1,7 +1,7 @@
-//! Every node runs its clock for ttls, and the leader proposes the removal of the keys that are due.
+//! Every node runs its clock for TTLs, and the leader proposes the removal of the keys that are due.
 //!
-//! Its timers may lack a renewal that is in the log already. That is safe, because the entry names
-//! the write that it removes.
+//! The leader's timers may lack a renewal that is in the log but not applied yet. That is safe, because an
+//! `Expire` entry names each key together with the index of the write that has expired.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use crate::raft::router::Router;
 
 /// Keys that become due within this time share an entry.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The keys that one entry removes. Other writes wait behind it.
+/// The maximum number of keys that one entry removes, because other writes wait behind that entry.
 const MAX_KEYS: usize = 1000;
 /// How often a node with timers asks whether its cluster works.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
-/// The clock is saved at growing intervals within these, so it advances even if the node is killed
-/// soon after each start.
+/// The first and the longest interval between two saves of the clock. The intervals begin short, so that
+/// the saved clock advances even if the node is killed soon after each start.
 const SAVE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 pub(crate) fn start(leader: &Router) -> AbortHandle {
@@ -41,7 +41,7 @@ pub(crate) fn start(leader: &Router) -> AbortHandle {
     task.abort_handle()
 }
 
-/// Never returns.
+/// Keeps the clock running while the cluster works, and saves it. Never returns.
 async fn run_clock(leader: &Router, (save_at, interval): &mut (Instant, Duration)) {
     let (gate, timers) = (&leader.context.gate, &leader.context.timers);
     loop {
@@ -68,18 +68,19 @@ async fn run_clock(leader: &Router, (save_at, interval): &mut (Instant, Duration
     }
 }
 
-/// Returns when there are no timers.
+/// Proposes the removal of due keys whenever this node leads. Returns when no timers are left.
 async fn expire_all(leader: &Router) {
     let (raft, timers) = (&leader.context.raft, &leader.context.timers);
     let mut entry_keys = MAX_KEYS;
     while timers.count() > 0 {
-        // Writes wait behind a round, which removes more keys than they have added since the last.
+        // A round removes more keys than writes have added since the last round. Writes wait behind the
+        // round, so they cannot outpace the expiry.
         let limit = entry_keys * (1 + 2 * timers.take_started() / MAX_KEYS);
         let leads = is_established_leader(&raft.metrics().borrow_watched());
         let due = if leads { timers.due(limit) } else { Vec::new() };
         let entries = due.chunks(entry_keys).map(|keys| expire(leader, keys));
         let has_failed = join_all(entries).await.contains(&false);
-        // A nearly full disk has room only for small entries.
+        // Halve the entries after a failure, because a nearly full disk has room only for small ones.
         entry_keys = if has_failed {
             entry_keys.min(due.len()).div_ceil(2)
         } else {

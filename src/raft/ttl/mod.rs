@@ -1,4 +1,18 @@
-//! HEADER
+//! Removes keys whose TTL has expired.
+//!
+//! Every node keeps a timer for each key with a TTL. The timers run on a clock that advances only while the
+//! cluster can take writes, so that an outage does not expire keys which clients could not renew. When a
+//! timer is due, the leader proposes an `Expire` entry, and all members remove the key when they apply that
+//! entry.
+//!
+//! - `clock`: the clock, and the times at which entries were committed.
+//! - `timers`: the deadline of each key, and which keys are due.
+//! - `expire_keys`: the task that keeps the clock running and proposes the `Expire` entries.
+//!
+//! Invariants:
+//!
+//! - A key may expire late, but never early.
+//! - A key expires only through an entry in the log, so the members' data does not depend on their clocks.
 
 pub(crate) mod clock;
 pub(crate) mod expire_keys;

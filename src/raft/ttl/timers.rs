@@ -1,8 +1,8 @@
-//! When the keys with a ttl are due, by the [`ExpiryClock`].
+//! When the keys with a TTL are due, by the [`ExpiryClock`].
 //!
-//! Followers keep timers too: a new leader goes on with its own, and elections cannot keep a key
-//! alive for ever. Keys wait in several queues, which take turns, so that a lock does not wait behind
-//! a mass of other keys.
+//! Followers keep timers too. So a new leader continues with its own timers, and repeated elections cannot
+//! keep a key alive for ever. The timers are spread over several queues, which take turns, so that a key
+//! that clients use as a lock does not wait behind a mass of other expiring keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,22 +17,24 @@ use crate::raft_log::{Log, LogError};
 
 /// Key of the [`ExpiryClock`] in the log's metadata table: JSON.
 const CLOCK: &str = "expiry_clock";
-/// Added to each ttl, for a client that counts from the arrival of its response.
+/// Added to each TTL, because a client may count the TTL from the arrival of its response.
 const GRACE_MS: u64 = 100;
-/// After an outage, clients have so many seconds to renew, or their ttl if that is shorter.
+/// After an outage, clients have this many seconds to renew a key, or the key's TTL if that is shorter.
 const RENEWAL_SECONDS: u32 = 5;
 /// A write of more keys than this is a bulk write.
 const FEW_KEYS: usize = 16;
 
+/// The timers of all keys with a TTL, and their clock.
 #[derive(Default)]
 pub(crate) struct ExpiryTimers {
     clock: Mutex<ExpiryClock>,
-    /// Locked before `clock`.
+    /// To hold both locks, take this one before `clock`.
     timers: Mutex<Timers>,
     has_timers: Notify,
 }
 
-/// Keys with about the same ttl, written in bulk or not, share a queue.
+/// Selects a timer's queue. Keys share a queue if they have about the same TTL, and if either all or none
+/// of them come from bulk writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct TtlClass {
     is_bulk: bool,
@@ -51,22 +53,26 @@ impl TtlClass {
         }
     }
 
-    /// An outage that began after the deadline adds no more time, or restarts could add it for ever.
+    /// When a key with this `deadline` is due, including the time to renew it after an outage. An outage
+    /// that began after the deadline adds no more time; otherwise repeated restarts could keep the key for
+    /// ever.
     fn due_at(self, deadline: u64, last_outage: u64) -> u64 {
         let to_renew = 1000 * u64::from(self.ttl.min(RENEWAL_SECONDS));
         deadline.max(last_outage.min(deadline + MAX_SILENCE) + to_renew)
     }
 }
 
-/// From deadline and key to the index of the write.
+/// Maps a deadline and a key to the index of the write that set the TTL.
 type TimerQueue = BTreeMap<(u64, Arc<str>), u64>;
 
-/// Trees, because growing a hash table would stall applying.
+/// The running timers. The maps are B-trees, because resizing a large hash table would stall the applying
+/// of entries.
 #[derive(Default)]
 struct Timers {
+    /// The queue and the deadline of each key.
     by_key: BTreeMap<Arc<str>, (TtlClass, u64)>,
     queues: BTreeMap<TtlClass, TimerQueue>,
-    /// How many were started since [`ExpiryTimers::take_started`].
+    /// How many timers were started since the last [`ExpiryTimers::take_started`].
     started: usize,
 }
 
@@ -108,7 +114,7 @@ impl ExpiryTimers {
         })
     }
 
-    /// Does not wait for the disk.
+    /// Saves the clock if any timer runs. Does not wait for the disk.
     pub(crate) fn save(&self, log: &Log) {
         if self.count() > 0
             && let Ok(record) = self.clock.lock().encode()
@@ -155,8 +161,9 @@ impl ExpiryTimers {
         }
     }
 
-    /// Drops the timers of an expiry that was applied. Some are left only if an operator has removed
-    /// rows from the database, and they would be due for ever.
+    /// Drops the timers of `keys` after their `Expire` entry was applied. Applying normally drops them. A
+    /// timer is left only if an operator has removed the key's row from the database, and that timer would
+    /// otherwise stay due for ever.
     pub(crate) fn forget(&self, keys: &[(String, u64)]) {
         let mut timers = self.timers.lock();
         for (key, written) in keys {
@@ -170,7 +177,7 @@ impl ExpiryTimers {
         self.timers.lock().by_key.len()
     }
 
-    /// How many timers writes have started since the last call.
+    /// The number of timers that writes have started since the last call.
     pub(crate) fn take_started(&self) -> usize {
         std::mem::take(&mut self.timers.lock().started)
     }

@@ -6,13 +6,13 @@ use crate::store::Effect;
 /// A key was set or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// The entry that did it.
+    /// The index of the entry that made the change.
     pub index: u64,
     /// The key.
     pub key: String,
-    /// Its new value; `None` if it is removed.
+    /// The new value; `None` if the key was removed.
     pub value: Option<String>,
-    /// Its new ttl in seconds.
+    /// The new TTL in seconds, if the key has one.
     pub ttl: Option<u32>,
 }
 

@@ -1,8 +1,9 @@
-//! What the latest entries have done. The Raft log alone does not tell whether a condition held, a
-//! deleted key existed, or a request was a repetition; together with this, it gives the changes.
+//! The effects of the latest entries. The Raft log alone does not tell whether a condition held, whether a
+//! deleted key existed, or whether a request repeated an idempotent write. An entry and its effect together
+//! give the changes of keys.
 //!
-//! A committed entry has the same effect whenever it is applied. So a saved copy is never wrong, and
-//! only lacks the entries since.
+//! A committed entry has the same effect whenever it is applied. So a saved [`EffectLog`] is never wrong;
+//! it only lacks the entries that were applied after it was saved.
 
 use std::collections::VecDeque;
 
@@ -11,13 +12,15 @@ use serde::{Deserialize, Serialize};
 use crate::model::entry::{Change, Outcome, Request};
 use crate::store::Effect;
 
-/// Runs and positions together. Their JSON fits into the space that a full disk keeps for a stop.
+/// The limit on the number of runs plus the number of `not_removed` positions in them. At this size, the
+/// JSON fits into the space that the node keeps free for a stop, even when it refuses writes.
 const MAX_WEIGHT: usize = 8192;
 
-/// The first and the last of consecutive entries with one effect: `None` if they changed nothing,
-/// else their [`Effect::not_removed`].
+/// Consecutive entries with the same effect: the first index, the last index, and the effect. The effect is
+/// `None` if the entries changed nothing, and otherwise their [`Effect::not_removed`].
 type EffectRun = (u64, u64, Option<Vec<usize>>);
 
+/// The effects of the latest entries, run-length encoded. The oldest runs are dropped at [`MAX_WEIGHT`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct EffectLog {
     runs: VecDeque<EffectRun>,
@@ -52,7 +55,8 @@ impl EffectLog {
         }
     }
 
-    /// An effect that changes the same keys as that of `request` at `index` did, if those are known.
+    /// An effect that changes the same keys as `request` did at `index`. `None` if the effect is not
+    /// recorded and does not follow from the request alone.
     pub(crate) fn effect(&self, index: u64, request: &Request) -> Option<Effect> {
         let run = self
             .runs

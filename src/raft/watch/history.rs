@@ -1,8 +1,9 @@
 //! The latest changes of keys, in memory, for watchers.
 //!
-//! A watcher owns no queue and no change, only a position. So a slow one costs no memory, and falls
-//! out of the history. One that has read everything sleeps until a key with its prefix changes: other
-//! writes neither wake it nor make it fall behind.
+//! A watcher has no queue of its own, only a position in the shared history. So a slow watcher costs no
+//! memory: the changes that it has not read are evicted, and it gets an error. A watcher that has read
+//! everything sleeps until a key with its prefix changes. Writes to other keys neither wake it nor make it
+//! fall behind.
 
 mod backfill;
 
@@ -18,21 +19,21 @@ use super::changes::KeyChange;
 use super::effect_log::EffectLog;
 use crate::os::panics::assert_invariant;
 
-/// Two entries of the largest size.
+/// The size of the history: enough for two entries of the largest size.
 const HISTORY_BYTES: usize = 17 << 20;
-/// What a change takes beside its text.
+/// The memory that a change takes in addition to its key and value.
 pub(crate) const CHANGE_OVERHEAD_BYTES: usize = 112;
-/// A batch ends with the entry that brings it to this size.
+/// A batch ends after the entry with which it reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
-/// A watcher releases the lock after the entry in which it has looked at this many changes.
+/// Once a watcher has scanned this many changes, it finishes the current entry and releases the lock.
 const SCANNED_CHANGES: usize = 4096;
 
 /// The keys that a watcher wants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyFilter {
-    /// Those that begin with this.
+    /// All keys that begin with this prefix.
     Prefix(String),
-    /// This one.
+    /// Exactly this key.
     Key(String),
 }
 
@@ -53,31 +54,36 @@ impl KeyFilter {
 /// The changes of whole entries, in order.
 #[derive(Debug)]
 pub struct ChangeBatch {
-    /// With these, the watcher has all its changes up to this entry.
+    /// After this batch, the watcher has all changes of its keys up to the entry at this index.
     pub index: u64,
-    /// A change is gone once it has left the history.
+    /// The references are weak, so that a batch keeps no change in memory after the history has evicted it.
     pub changes: Vec<Weak<KeyChange>>,
 }
 
+/// The recent changes of all keys, shared by all watchers of this node.
 #[derive(Default)]
 pub(crate) struct WatchHistory {
     recent: Mutex<RecentChanges>,
     pub(crate) effects: Mutex<EffectLog>,
+    /// Held during a backfill, so that other watchers wait for its result.
     backfilling: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Has all changes of the entries after `floor`, up to `last`.
+/// All changes of the entries after the index `floor`, up to and including the index `last`.
 #[derive(Default)]
 struct RecentChanges {
     floor: u64,
     last: u64,
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
-    /// The entry after which the history began, while a backfill may still extend it.
+    /// The index after which the history began, as long as a backfill may still add older changes. `None`
+    /// once a backfill has begun or a change was evicted.
     unfilled_start: Option<u64>,
-    /// The entries whose changes may not have happened; ascending.
+    /// The indexes of backfilled entries whose effect is unknown, ascending. Their changes are listed in
+    /// `changes`, but may not have happened.
     uncertain: Vec<u64>,
-    /// By prefix. Sleepers are woken once, with an index up to which they have missed nothing.
+    /// The sleeping watchers, by prefix. Each sender is used once: it wakes its watchers, and gives them an
+    /// index up to which none of their keys has changed.
     sleepers: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
 }
 
@@ -167,7 +173,7 @@ impl RecentChanges {
     }
 }
 
-/// The history lacks changes that a watcher needs. It has those after this index.
+/// The error when the history lacks changes that a watcher needs. The history is complete after this index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct HistoryFloor(pub(crate) u64);
 
@@ -175,7 +181,9 @@ pub(crate) struct HistoryFloor(pub(crate) u64);
 pub(crate) struct WatchCursor {
     history: Arc<WatchHistory>,
     filter: KeyFilter,
+    /// The watcher has all changes of its keys up to the entry at this index.
     after: u64,
+    /// Set once the watcher has read the whole history: see `RecentChanges::sleepers`.
     asleep: Option<watch::Receiver<Option<u64>>>,
 }
 
@@ -210,7 +218,7 @@ impl WatchCursor {
         }
     }
 
-    /// Reads on, and falls asleep at the end of the history.
+    /// Reads the next batch. At the end of the history, registers the watcher as a sleeper.
     fn read(&mut self) -> Result<ChangeBatch, HistoryFloor> {
         let mut recent = self.history.recent.lock();
         if let Some(asleep) = self.asleep.take() {

@@ -1,11 +1,12 @@
-//! Makes the rows that an operator accepts those of every member, present or later.
+//! `aspenctl scrub --accept`: an operator declares this node's rows correct as they are, and they become
+//! the rows of every present and future member.
 //!
-//! 1. No other member may have other rows that it takes for intact, or be able to get such rows.
-//! 2. A scrub gives the rows a new checksum, and marks the state machine with its position
+//! 1. The node checks that no other member has rows that it considers intact, or is about to get such rows.
+//! 2. A scrub computes a new row checksum, and marks the state machine with its last applied index
 //!    ([`ACCEPTED_AT`](crate::model::raft_metadata::ACCEPTED_AT)).
-//! 3. The other members, which are corrupt, repair themselves from this one, and so get the mark.
-//! 4. Each member that has the mark purges its log up to it. A later member then gets a snapshot, and
-//!    not the entries, which lead to the former rows.
+//! 3. The other members, which are corrupt, repair themselves from this node, and so get the mark.
+//! 4. Each member that has the mark purges its log up to the marked index. A member that joins later then
+//!    gets a snapshot instead of those entries, because replaying them would bring the old rows back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,14 +25,15 @@ use crate::raft::storage::log_compaction::{self, PURGE_TIMEOUT};
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SPREAD_POLL: Duration = Duration::from_millis(100);
 
-/// Step 1. A member that has not noticed its corruption yet does so now.
+/// Step 1: asks each other member for a copy. A member checks its copy before it sends it, so a member that
+/// has not noticed its corruption yet does so now.
 pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), String> {
     let purged = context.log.bounds().last_purged.map(|it| it.index);
     for member in other_members(context).unwrap_or_default() {
         let id = member.id;
         match fetch::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
             Err(FetchError::Corrupt) => {}
-            // It waits for a snapshot.
+            // The member needs entries that this node has purged, so it waits for a snapshot.
             Err(FetchError::Behind) if purged.is_some() => {}
             Err(FetchError::Behind) => {
                 return Err(format!(
@@ -61,7 +63,7 @@ pub(crate) async fn wait_for_members(context: &Context) {
             sleep(SPREAD_POLL).await;
         }
         for member in other_members(context).unwrap_or_default() {
-            // No member has applied that much, so none makes a copy.
+            // Asking for index `u64::MAX` reveals whether the member is corrupt, but makes it copy nothing.
             let fetch = || fetch::fetch(&context.peers, member.id, &member.address, u64::MAX);
             while matches!(fetch().await, Err(FetchError::Corrupt)) {
                 sleep(SPREAD_POLL).await;
@@ -71,7 +73,7 @@ pub(crate) async fn wait_for_members(context: &Context) {
     let _ = timeout(SPREAD_TIMEOUT, waiting).await;
 }
 
-/// Step 4. It is due at each start and after each repair.
+/// Step 4. The repair task calls this at each start and after each repair.
 pub(super) async fn purge_earlier_entries(context: &Context, files: &SnapshotFiles) {
     let Some(index) = accepted_at(context).await else {
         return;
@@ -80,19 +82,20 @@ pub(super) async fn purge_earlier_entries(context: &Context, files: &SnapshotFil
     if machine.relies_on_log() || machine.applied().last_applied.map(|it| it.index) < Some(index) {
         return;
     }
-    // `aspenctl repair` must know it when the state machine is unreadable.
+    // Record the index in the log too: `aspenctl repair` needs it when the state machine is unreadable.
     context
         .log
         .save_meta(ACCEPTED, &index.to_le_bytes(), Box::new(drop));
     if context.log.bounds().last_purged.map(|it| it.index) < Some(index) {
         let _purging = files.purging.lock().await;
         let purge = log_compaction::purge_up_to(&context.raft, &context.floor, index);
-        // It fails only if the node stops, and the next start tries again.
+        // The purge fails only if the node stops, and the next start tries again.
         let _ = timeout(PURGE_TIMEOUT, purge).await;
     }
 }
 
-/// The index of the last accept. Release 0.4.0 has recorded it only in the log.
+/// The index at which rows were last accepted. Release 0.4.0 recorded that index only in the log, so both
+/// the log and the state machine are read.
 async fn accepted_at(context: &Context) -> Option<u64> {
     let machine = Arc::clone(&context.state_machine);
     let log = context.log.clone();

@@ -1,8 +1,8 @@
-//! A member with corrupt data has an intact member answer its reads of keys. So does one that is still
-//! checking its rows, for the reads that would wait for that check.
+//! A member with corrupt data forwards its reads of keys to an intact member. A member that is checking its
+//! rows after a wrong page checksum also forwards the reads that would have to wait for that check.
 //!
-//! That member confirms the read as it does for its own clients, so the read is as fresh as the client has
-//! asked. It never forwards the read again.
+//! The answering member confirms the read as it does for its own clients, so the result is as fresh as the
+//! client has asked. The answering member never forwards the read again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +25,11 @@ use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
-/// After this time without a response, the next member is asked too: the first may be down.
+/// After this time without a response, the next member is asked too, because the first may be down.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
-/// What to read. The number of a variant is on the wire, here and below.
+/// What to read. The wire format identifies a variant by its position, so do not reorder the variants of
+/// this enum or of [`ConsistencyMessage`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum ReadTarget {
     Key(String),
@@ -43,8 +44,10 @@ impl ReadTarget {
         }
     }
 
-    /// Reads this node's own copy, where [`without_row_check`] had no result. It holds nothing that other
-    /// reads need. A check that has begun goes on if the caller stops waiting, and reports what it finds.
+    /// Reads this node's own copy, and waits for the check of all rows. Call this after
+    /// [`without_row_check`] has returned `None`. The read waits in a lane of its own, so it blocks no
+    /// other reads. A check that has begun continues if the caller stops waiting, and reports any
+    /// corruption that it finds.
     pub(crate) async fn read_after_row_check(
         self,
         context: &Context,
@@ -59,6 +62,7 @@ impl ReadTarget {
     }
 }
 
+/// The wire format of a [`Range`].
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Range")]
 struct RangeMessage {
@@ -68,6 +72,7 @@ struct RangeMessage {
     max_bytes: usize,
 }
 
+/// The wire format of a [`Consistency`].
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Consistency")]
 enum ConsistencyMessage {
@@ -84,6 +89,7 @@ struct ForwardedRead {
     consistency: Consistency,
 }
 
+/// The wire format of a [`QueryResult`].
 #[derive(Serialize, Deserialize)]
 struct ForwardedResponse {
     index: u64,
@@ -93,7 +99,7 @@ struct ForwardedResponse {
     ttls: Vec<Option<u32>>,
 }
 
-/// `None` if no other member answers.
+/// Asks the other members for `wanted`, and returns the first result; `None` if no member returns one.
 pub(crate) async fn forward(
     context: &Context,
     wanted: ReadTarget,
@@ -138,7 +144,7 @@ pub(crate) async fn forward(
     })
 }
 
-/// The answering end.
+/// Answers a read that another member has forwarded to this node.
 pub(in crate::raft) async fn respond(
     leader: &Router,
     mut messages: Streaming<Bytes>,
@@ -166,7 +172,7 @@ pub(in crate::raft) async fn respond(
         corruption.note(&error);
         internal_error(error)
     })?;
-    // This member may have skipped an entry since the first check.
+    // Check again: since the first check, corruption may have made this member skip an entry.
     corruption.ensure_intact().map_err(internal_error)?;
     let response = ForwardedResponse {
         index: found.index,

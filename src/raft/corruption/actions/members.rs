@@ -11,7 +11,7 @@ pub(super) struct OtherMember {
     pub(super) is_voter: bool,
 }
 
-/// `None` while this node knows no members.
+/// All members except this node; `None` while this node knows no membership.
 pub(super) fn other_members(context: &Context) -> Option<Vec<OtherMember>> {
     let metrics = context.raft.server_metrics();
     let members = metrics.borrow_watched().membership_config.clone();

@@ -1,19 +1,19 @@
 //! Replaces a corrupt state machine with the data of an intact member, after Alagappan et al.,
-//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). The log and the vote are not
-//! touched, so the node keeps all that it has promised, and counts for the majority throughout.
+//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). The log and the vote are not touched,
+//! so the node keeps all that it has promised, and counts for the majority throughout.
 //!
 //! 1. Stop the purging of the log.
 //! 2. Fetch a copy that is at least as new as the corrupt file. Its sender has checked it.
-//! 3. Wait until openraft has offered the copy's last entry, so that the state machine is never
-//!    ahead of the log.
+//! 3. Wait until openraft has given the copy's last entry to the state machine ([`LastGiven`]), so that the
+//!    state machine is never ahead of the log.
 //! 4. While no entry is applied: check the copy, and rename it over the corrupt file.
-//! 5. Apply the entries since from the log, and make them durable.
+//! 5. Apply the later entries from the log, and make them durable.
 //!
 //! A file that a scrub has found intact needs only step 5. A crash is safe at any point: the log reaches
-//! back to either file, and the next start scrubs.
+//! back to both the old and the new file, and the next start runs a scrub.
 //!
-//! Each copy loads an intact member. So one that has arrived is kept while the problem is on this node,
-//! and no more than [`MAX_COPIES`] are fetched in a day.
+//! Making a copy puts load on an intact member. So if a problem on this node delays the installation, the
+//! copy is kept and not fetched again. At most [`MAX_COPIES`] copies are fetched in a day.
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,14 +38,16 @@ use crate::raft::storage::state_machine::LastGiven;
 use crate::store::{self, Replayer, StorageError, disk_reserve};
 use crate::telemetry::Chain;
 
-/// After so many copies within [`COPIES_PERIOD`], the fault is in the machine.
+/// A node that has fetched this many copies within [`COPIES_PERIOD`] gives up, because the fault must be in
+/// its own hardware.
 const MAX_COPIES: usize = 3;
 const COPIES_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
-/// The pause after a failed attempt is this, plus [`PAUSE_FACTOR`] times as long as it took.
+/// The pause after a failed attempt is this time, plus [`PAUSE_FACTOR`] times the duration of the attempt.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 4;
-/// How long step 3 waits before it names an obstacle, and how often it looks.
+/// How long step 3 waits before it reports that the repair is blocked.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often step 3 checks whether the entry has arrived.
 const OFFER_POLL: Duration = Duration::from_millis(10);
 
 pub(crate) fn start(
@@ -63,19 +65,21 @@ pub(crate) fn start(
     tokio::spawn(repairer.run()).abort_handle()
 }
 
+/// The task that repairs the state machine whenever it is corrupt.
 struct Repairer {
     context: Context,
     files: Arc<SnapshotFiles>,
     last_given: LastGiven,
-    /// When each recent copy has arrived.
+    /// When each copy of the last [`COPIES_PERIOD`] arrived.
     fetched_at: VecDeque<Instant>,
-    /// The length of the last copy that was offered. Without room for it, no member is asked.
+    /// The length of the last copy that a member offered but this node did not receive; otherwise zero. No
+    /// member is asked again until the disk has room for this many bytes.
     needed_bytes: u64,
 }
 
 /// Why a copy has not replaced the file.
 enum NotInstalled {
-    /// Another copy is needed.
+    /// The copy cannot be used, so another one must be fetched.
     Useless(String),
     /// The same copy can be tried again.
     Blocked(String),
@@ -121,19 +125,22 @@ impl Repairer {
         }
     }
 
-    /// Step 5 alone.
+    /// Runs only step 5, for a file that is intact but lacks the skipped entries.
     async fn finish(&self) {
         let last_given = Arc::clone(&self.last_given).lock_owned().await;
         let context = self.context.clone();
-        // A failure leaves the node behind, which it says. The next round tries again.
+        // After a failure the node stays behind and reports that. The next round of `run` tries again.
         let _ = OPERATORS.run(move || catch_up(&context, *last_given)).await;
     }
 
-    /// Asks one member after another.
+    /// Asks one member after another for a copy, until one repairs this node. Otherwise records why none
+    /// did.
     async fn attempt(&mut self, others: &[OtherMember]) {
         let corruption = Arc::clone(&self.context.shared.corruption);
         let mut obstacles = Vec::new();
-        // Learners take no write without a voter, so it would help nobody to wait for them in silence.
+        // Only a voter that may be intact is a reason to stay in `Repairing`, in which this node serves
+        // nothing itself. A learner can take no writes without a voter, so waiting for it would help
+        // nobody.
         let mut may_have_source = false;
         for member in others {
             self.fetched_at.retain(|at| at.elapsed() < COPIES_PERIOD);
@@ -145,7 +152,7 @@ impl Repairer {
                 return;
             }
             let repaired = self.repair_from(member, turn.path()).await;
-            // What is left has a temporary name, which the next start removes.
+            // If this fails, the file that is left has a temporary name, and the next start removes it.
             let _ = blocking(move || store::discard_snapshot(turn.path())).await;
             match repaired {
                 Ok(()) => return,
@@ -215,7 +222,8 @@ impl Repairer {
         Ok(last)
     }
 
-    /// Step 3. No entry is applied while the result lives.
+    /// Step 3: waits until openraft has given the entry `last` to the state machine; `None` after
+    /// [`OFFER_TIMEOUT`]. No entry is applied while the returned guard is held.
     async fn wait_for_offer(&self, last: Option<LogId>) -> Option<OwnedMutexGuard<Option<LogId>>> {
         let began = Instant::now();
         while began.elapsed() < OFFER_TIMEOUT {
@@ -237,13 +245,14 @@ impl Repairer {
         };
         let context = self.context.clone();
         let path = path.to_owned();
-        // The thread keeps the lock, even if the node stops meanwhile.
+        // The thread owns the `last_given` lock, so the lock stays held even if a stop aborts this task.
         let installing = OPERATORS.run(move || {
             let corruption = &context.shared.corruption;
             let machine = &context.state_machine;
-            // From here on, no scrub ends the corruption: reads would see the state machine go back.
+            // Mark the node as behind, so that a scrub cannot end the corruption from here on. Otherwise
+            // reads would resume, and then see the state machine go back to the older copy.
             corruption.set_behind(true);
-            // A scrub, or a snapshot from the leader, may have come first.
+            // A scrub, or a snapshot from the leader, may have ended the corruption already.
             if !corruption.is_behind() {
                 return Ok(());
             }
@@ -262,8 +271,8 @@ impl Repairer {
     }
 }
 
-/// Step 5, which ends the corruption. `last_given` is the entry that the state machine must reach; the caller
-/// holds its lock.
+/// Step 5, which ends the corruption. `last_given` is the entry that the state machine must reach. The
+/// caller holds the [`LastGiven`] lock.
 fn catch_up(context: &Context, last_given: Option<LogId>) -> io::Result<()> {
     let machine = &context.state_machine;
     let shared = &context.shared;

@@ -1,6 +1,6 @@
-//! Decides when a node scrubs unasked: once for each interval, and at once if its file has no
-//! checksum or was corrupt when the node stopped. Corruption that no member repairs is looked at again and
-//! again, because a disk that failed may work again.
+//! Decides when a node scrubs without an operator's request: once in each interval, and at once if its file
+//! has no row checksum or was corrupt when the node stopped. While no member can repair a corrupt node, the
+//! node repeats the scrub at growing intervals, because a disk that failed may work again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,21 @@ use crate::raft::error::report_storage_failure;
 use crate::raft::storage::digest_at_index::Digests;
 use crate::telemetry::storage_failure::Operation;
 
-/// How often the node looks whether a scrub is due. A snapshot from an older release, for example,
-/// leaves a file without a checksum.
+/// How often the node checks whether a scrub is due. A scrub can become due at any time: a snapshot from an
+/// older release, for example, has no row checksum.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// After a scrub that could not finish, such as on a full disk, the next one waits at least so long.
+/// The shortest pause after a scrub that could not finish, for example on a full disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// The pause after a scrub is at least this many times as long as it took.
+/// The pause after a scrub is at least this many times the duration of that scrub.
 const PAUSE_FACTOR: u32 = 20;
-/// A member waits `1 / SLACK` of the interval longer, so that the comparison comes first.
+/// A node with peers waits `1 / SLACK` of the interval longer. So the periodic comparison, which includes a
+/// scrub, comes first, and the data is not read twice.
 const SLACK: u32 = 8;
-/// The pause before another look at corruption doubles from the first of these to the second.
+/// The pause between the scrubs of a corrupt node doubles from this time up to [`LONGEST_RECHECK_PAUSE`].
 const FIRST_RECHECK_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_RECHECK_PAUSE: Duration = Duration::from_secs(60 * 60);
 
-/// An `interval` of zero is never.
+/// Starts the task that schedules scrubs. An `interval` of zero turns only the periodic scrubs off.
 pub(crate) fn start(digests: &Digests, interval: Duration) -> AbortHandle {
     let digests = digests.clone();
     let task = tokio::spawn(async move {
@@ -37,6 +38,7 @@ pub(crate) fn start(digests: &Digests, interval: Duration) -> AbortHandle {
     task.abort_handle()
 }
 
+/// Repeats the scrub while the node is corrupt and its repair is stuck.
 async fn recheck(digests: &Digests) {
     let scrubber = &digests.scrubber;
     let mut changes = scrubber.corruption.subscribe();
@@ -44,7 +46,7 @@ async fn recheck(digests: &Digests) {
     loop {
         if changes.borrow_and_update().is_none() {
             pause = FIRST_RECHECK_PAUSE;
-            // The scrubber holds the sender.
+            // This cannot fail, because the scrubber holds the sender.
             let _ = changes.changed().await;
             continue;
         }
@@ -55,7 +57,7 @@ async fn recheck(digests: &Digests) {
         let last = scrubber.age_and_duration();
         let is_due = last.is_none_or(|(age, took)| age >= pause.max(PAUSE_FACTOR * took));
         if is_stuck && is_due && !scrubber.machine.is_migrating() {
-            // Whatever fails, the node stays corrupt, and says so.
+            // If the scrub fails for any reason, the node stays corrupt and keeps reporting that.
             let _ = digests.scrub(false).await;
             pause = LONGEST_RECHECK_PAUSE.min(2 * pause);
         }
@@ -65,7 +67,7 @@ async fn recheck(digests: &Digests) {
 async fn run(digests: &Digests, interval: Duration) {
     let (scrubber, started) = (&digests.scrubber, Instant::now());
     let corruption = &scrubber.corruption;
-    // An operator may have replaced the file.
+    // Scrub at once if the node was corrupt: an operator may have replaced the file while it was stopped.
     let mut was_corrupt = corruption.now().is_some();
     let poll = Some(interval)
         .filter(|it| !it.is_zero())

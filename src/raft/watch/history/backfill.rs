@@ -1,9 +1,9 @@
-//! Extends the history to before the node's start, from the Raft log. That is done for the first
-//! watcher that needs it, so it delays no start.
+//! Extends the history to before the node's start, from the Raft log. The backfill runs when a watcher
+//! first needs older changes, so it does not delay the start.
 //!
-//! A clean stop saves the effects of the entries. After a kill, the changes of conditional writes
-//! since the last start are *doubtful*: a watcher of their keys learns that the history is gone, and
-//! all others go on.
+//! A clean stop saves the effects of the entries. After a kill, the effects since the last start are lost,
+//! so conditional writes and deletes of that time are *uncertain*. A watcher of their keys is told that the
+//! history is gone, and all other watchers continue.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ impl WatchHistory {
     pub(crate) async fn backfill(self: &Arc<Self>, log: &Log) {
         let turn = Arc::clone(&self.backfilling).lock_owned().await;
         let (history, log) = (Arc::clone(self), log.clone());
-        // Without them, the watcher learns that its changes are gone.
+        // If the backfill fails, the watcher is told that its changes are gone.
         let _ = blocking(move || {
             let _turn = turn;
             let start = history.recent.lock().unfilled_start.take()?;
@@ -62,7 +62,7 @@ impl WatchHistory {
             let entries = log.read(next..last + 1, READ_BYTES).ok()?;
             let first = entries.first()?.log_id.index;
             if first != next {
-                // The entries between are purged.
+                // The entries from `next` to just before `first` are purged.
                 older.floor = first - 1;
             }
             for entry in entries {
