@@ -1,5 +1,5 @@
-//! Makes the checks that the steps of a plan make on their way, without doing the steps: checksums,
-//! disk space and permissions. It writes nothing.
+//! The dry run of a plan: makes the checks that its steps would make (checksums, disk space and
+//! permissions), without running the steps. It writes nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -22,8 +22,9 @@ use crate::rows::kind::FileKind;
 pub(crate) struct DryRun<'a> {
     pub(crate) dir: &'a DataDir,
     pub(crate) options: &'a MigrationOptions,
+    /// `raft.log_keep`: the bytes of applied entries that would be taken over from a legacy log.
     pub(crate) log_keep: u64,
-    /// Beside a running node, only permissions and disk space can be checked.
+    /// Who asks. While a node is running, only permissions and disk space can be checked.
     pub(crate) caller: PlanCaller,
     pub(crate) control: &'a Control<'a>,
 }
@@ -31,18 +32,21 @@ pub(crate) struct DryRun<'a> {
 /// What the steps so far would have done.
 #[derive(Default)]
 struct StepsSoFar {
+    /// The leftovers that would have been removed.
     removed: Vec<PathBuf>,
     /// The log that is to be taken over, under its present name.
     log_path: Option<PathBuf>,
-    /// The space for taking it over; 0 unless it could be read.
+    /// The disk space for taking the log over; 0 if there is no such log, or it could not be read.
     log_bytes: u64,
+    /// Whether the node would be serving by now.
     is_serving: bool,
+    /// The warning that the conversion would leave too little space for the node to take writes.
     low_space: Option<String>,
 }
 
 impl DryRun<'_> {
-    /// Adds what the steps of `plan` would fail at to its errors, or to its warnings if the node
-    /// would serve all the same.
+    /// Checks each step of `plan`, and adds the failures to the plan's errors. A failure that would not
+    /// keep the node from serving becomes a warning instead.
     pub(crate) fn run(&self, plan: &mut StartPlan) {
         let mut so_far = StepsSoFar::default();
         for step in plan.steps.clone() {
@@ -59,7 +63,7 @@ impl DryRun<'_> {
                 .and_then(|error| after_removal(error, &so_far.removed))
             {
                 None => {}
-                // The plan has better advice for a member that was set back.
+                // The plan reports a member that has lost writes already, and with better advice.
                 Some(error) if error.has_lost_writes() => {}
                 Some(error @ MigrationError::Preflight(_)) if so_far.is_serving => {
                     plan.warnings.push(StartWarning::FailsWhileServing(error));
@@ -72,7 +76,7 @@ impl DryRun<'_> {
             plan.warnings
                 .extend(so_far.low_space.map(StartWarning::LowSpace));
         } else {
-            // It would not serve.
+            // The start would be refused, so warnings about failures while the node serves do not apply.
             plan.warnings
                 .retain(|it| !matches!(it, StartWarning::FailsWhileServing(_)));
         }
@@ -123,8 +127,8 @@ impl DryRun<'_> {
             return Ok(());
         }
         if source.target == FileKind::Redb {
-            // Giving up a live migration applies its writes to redb, which rounds a row up to a power
-            // of two.
+            // When a live migration is given up, the writes that it has served are applied to redb. They
+            // count twice, because redb rounds a row up to a power of two.
             let changes = names::with_companions(&self.dir.changes_path());
             files.extra_bytes += 2 * allocated_bytes(changes);
         }
@@ -139,8 +143,9 @@ impl DryRun<'_> {
         Ok(())
     }
 
-    /// redb verifies all of a file that was not closed. In another file, the node meets corruption only
-    /// when it reads that page.
+    /// Verifies the redb files that the node would open in place. Corruption in a file that was not
+    /// closed cleanly is an error, because redb verifies such a file in full when it opens it. In any
+    /// other file it is a warning, because the node meets the corruption only when it reads that page.
     fn check_redb_files(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
         if self.caller == PlanCaller::DryRunWhileRunning {
             return;
@@ -160,7 +165,8 @@ impl DryRun<'_> {
     }
 }
 
-/// What remains of `error` once the start has removed the `leftovers`.
+/// Drops from `error` the problems that the start would solve by removing the `leftovers`: files in the
+/// way, and a lack of space. `None` if no problem remains.
 fn after_removal(error: MigrationError, leftovers: &[PathBuf]) -> Option<MigrationError> {
     let MigrationError::Preflight(Problems(mut problems)) = error else {
         return Some(error);
@@ -177,7 +183,7 @@ fn after_removal(error: MigrationError, leftovers: &[PathBuf]) -> Option<Migrati
     fail_on_problems(problems).err()
 }
 
-/// Of those `files` that exist.
+/// The bytes that `files` take on disk. Missing files count as 0.
 fn allocated_bytes(files: impl IntoIterator<Item = impl AsRef<Path>>) -> u64 {
     let found = files
         .into_iter()

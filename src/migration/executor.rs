@@ -1,4 +1,4 @@
-//! Runs the steps that `planner` has chosen. The largest of them is the migration from redb to SQLite:
+//! Runs the steps that `detect` has planned. The largest of them is the migration from redb to SQLite:
 //! see [`Executor::migrate`].
 
 use std::path::{Path, PathBuf};
@@ -37,13 +37,14 @@ const EMPTY_BYTES: u64 = 4 << 20;
 /// What a start may open.
 #[derive(Debug)]
 pub enum StorageToOpen {
-    /// Storage that needs no migration, or no more.
+    /// Storage that is ready: it needed no migration, or the migration is done.
     Prepared(Box<Prepared>),
     /// A source that is to be served while it is migrated.
     Live(Box<LiveSource>),
 }
 
-/// A locked source whose every read is checked.
+/// The locked redb source from which a node serves during a live migration. The checksum of each page is
+/// verified when the page is read.
 #[derive(Debug)]
 pub struct LiveSource {
     pub(crate) source: Source,
@@ -58,13 +59,15 @@ pub(crate) struct Executor<'a> {
     info: RunInfo,
     /// Bytes of applied entries that are taken over from a legacy log.
     pub(crate) log_keep: u64,
-    /// Whether the node serves from the source meanwhile.
+    /// Whether the node serves from the source while these steps run, as in a live migration.
     pub(super) is_serving: bool,
     /// The source of a live migration, once it is open.
     source: Option<LiveSource>,
     /// A legacy log that was checked, and is not taken over yet.
     log: Option<LegacyLog>,
+    /// The record of the migration that made the SQLite state machine, once a step has made or read it.
     record: Option<Record>,
+    /// Whether these steps have copied the state machine from redb to SQLite.
     migrated_now: bool,
 }
 
@@ -193,12 +196,13 @@ impl<'a> Executor<'a> {
         self.break_log_hard_link()
     }
 
-    /// The files of a conversion to `target`, and the space that the log and the catch-up need besides.
+    /// The files of a conversion to `target`. Also counts the extra space for taking over the log and, in
+    /// a live migration, for the writes that the copy must catch up with.
     fn conversion_files(&self, target: FileKind) -> ConversionFiles {
         let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), target);
         if self.is_serving {
             durable::test_pause_point("convert", &self.dir.redb());
-            // The catch-up may add as much to the copy as the changes take.
+            // Catching up may add as many bytes to the copy as the file of changes has.
             let changes = durable::metadata(&self.dir.changes_path());
             files.extra_bytes = changes.map_or(0, |changes| changes.len());
         }
@@ -209,8 +213,9 @@ impl<'a> Executor<'a> {
         files
     }
 
-    /// Checks that the copy may be published, and takes over a legacy Raft log, which is renamed first.
-    /// Returns the control with which to publish the copy.
+    /// Checks that the copy may be published, and then takes over the legacy Raft log, if there is one.
+    /// So the log's rename comes before the copy's. Returns the control with which to publish the copy:
+    /// after the log's rename, it ignores stop requests.
     fn check_copy_and_take_over_log(
         &mut self,
         converted: &Converted,
@@ -218,7 +223,7 @@ impl<'a> Executor<'a> {
         converted.require_backup()?;
         let mut control = self.control.clone();
         if self.log.is_some() {
-            // A changed source would prevent the second rename, so it must also prevent the first.
+            // A changed source would prevent the copy's rename, so it must also prevent the log's.
             converted.original().require_unchanged()?;
             self.take_over_log()?;
             // A stop must not come between the two renames.
@@ -242,7 +247,8 @@ impl<'a> Executor<'a> {
         let backup_path = backup.as_ref().and_then(Backup::path_if_present);
         match original.retire(backup_path, || backup::free_name(&redb, self.info.at)) {
             Ok(backup) => finish::record_backup(&sqlite, record, backup, control),
-            // There are two state machines now, and a person has to decide.
+            // Another program has changed or replaced the source. So there are two different state
+            // machines, and a person has to decide between them.
             Err(error @ MigrationError::Replaced(_)) => return Err(error),
             // The copy is published, so the node can serve. The next start tries again to retire
             // the source.
@@ -269,8 +275,8 @@ impl<'a> Executor<'a> {
         take_over_raft_log::check(&path, log, backup, self.log_keep, &self.control)
     }
 
-    /// Surplus backups of the log are removed now, because a later start cannot tell which backup the
-    /// log was made from.
+    /// Takes over the checked log, if there is one. Surplus backups of the log are removed right away,
+    /// because a later start cannot tell which backup the log was made from.
     fn take_over_log(&mut self) -> Result<(), MigrationError> {
         let Some(log) = self.log.take() else {
             return Ok(());
@@ -301,15 +307,17 @@ impl<'a> Executor<'a> {
         let source = open_source::open_page_by_page(&redb, commit, role, &self.control);
         let source = source.map_err(|error| MigrationError::from(error).normalize(&redb, 0))?;
         let pairs = CheckedPairs::of(&source)?;
-        // The log must not be taken over for a source that cannot be served.
+        // Fail now if the metadata is unreadable: the log must not be taken over for a source that cannot
+        // be served.
         source.metadata()?;
         durable::watch(&redb)?;
-        // An operator may have copied it here a moment ago, and confirmed writes will build on it.
+        // An operator may have copied the source here a moment ago, so it may not be durable yet.
+        // Acknowledged writes will build on it.
         durable::fsync(source.file(), &redb)?;
         Ok(LiveSource { source, pairs })
     }
 
-    /// The result of the steps before a node serves, in either mode.
+    /// The result of the steps that run before the node serves, with or without a live migration.
     pub(crate) fn into_storage_to_open(mut self) -> StorageToOpen {
         match self.source.take() {
             Some(source) => StorageToOpen::Live(source.into()),
@@ -317,7 +325,8 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// The result of a plan without a live migration, or of the second half of one.
+    /// The result of a plan without a live migration, or of the steps that a live migration runs while
+    /// the node serves.
     pub(super) fn into_prepared(self) -> Prepared {
         debug_assert!(self.log.is_none() && self.source.is_none());
         Prepared {

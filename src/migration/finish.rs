@@ -127,10 +127,12 @@ pub(super) fn rewrite_config_and_history(
     record
 }
 
-/// Records the migration in the configuration `file`, unless an earlier start had its turn: a tool
-/// that manages the file would undo the change after each start. The line in the history shows
-/// that, so it must be written after this. Only an attempt that has failed and may have left the old
-/// backend in the file is repeated.
+/// Records the migration in the configuration `file`, but only once. A tool that manages the file would
+/// undo the change, and every start would then rewrite the file again.
+///
+/// The migration's line in the history shows that an earlier start has tried, so the caller must append
+/// that line after this call. An attempt is repeated only if it failed and may have left the old backend
+/// in the file. The marker `configuration-pending` records such a failure.
 fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Control<'_>) {
     let observer = control.observer;
     let pending = dir.path().join(names::CONFIG_PENDING);
@@ -141,14 +143,15 @@ fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Co
             Ok(RewriteOutcome::Unchanged) => {}
             Ok(RewriteOutcome::Written) => observer.event(&MigrationEvent::ConfigRewritten(file)),
             Err(error) if has_other_backend() || is_unreadable(&error.failure) => {
-                // Without the marker, later starts still warn of the contradiction.
+                // If the marker cannot be made, later starts still warn that the file names the wrong
+                // backend.
                 if !was_pending {
                     let _ = durable::create_new(&pending).map(|_| durable::fsync_parent(&pending));
                 }
                 return observer.event(&MigrationEvent::ConfigFailed(&error));
             }
             Err(error) => match error.failure {
-                // The file is right, and protected on purpose.
+                // The file names the right backend, and is write-protected on purpose: report nothing.
                 RewriteFailure::ReadOnly { .. } | RewriteFailure::Write { .. } => {}
                 _ => observer.event(&MigrationEvent::ConfigLacksRecord(&error)),
             },
@@ -159,7 +162,7 @@ fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Co
     }
 }
 
-/// Whether nothing is known of the file's backend.
+/// Whether `failure` means that the configuration file could not be read, so that its backend is unknown.
 fn is_unreadable(failure: &RewriteFailure) -> bool {
     use RewriteFailure::{Find, Parse, Read};
     matches!(failure, Find { .. } | Read { .. } | Parse { .. })

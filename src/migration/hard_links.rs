@@ -1,4 +1,4 @@
-//! Gives a data file that has a second name blocks of its own, before the node writes to it.
+//! Replaces a data file that has another hard link by a copy, before the node writes to the file.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;

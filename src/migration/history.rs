@@ -68,7 +68,7 @@ pub struct Record {
     pub source: PathBuf,
     /// The source's length in bytes.
     pub source_bytes: u64,
-    /// Identifies the source's content.
+    /// Identifies the source's content. A start uses it to recognize the source and its backups.
     pub source_fingerprint: String,
     /// True if the source had been closed cleanly; false if it had to be recovered.
     pub source_closed_cleanly: bool,
@@ -85,12 +85,12 @@ pub struct Record {
     pub backup: Option<PathBuf>,
     /// Rows copied.
     pub keys: u64,
-    /// xxh3-128 of all rows; see [`crate::model::digest`].
+    /// The digest: xxh3-128 of all rows in key order. See [`crate::model::digest`].
     pub checksum: String,
     /// The number of stored idempotent writes; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_keys: Option<u64>,
-    /// The number of the source's keys that have a ttl; absent if that number is 0.
+    /// The number of the source's keys that have a TTL; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiring_keys: Option<u64>,
     /// How the copy was verified.
@@ -143,9 +143,6 @@ pub(super) fn backend_name(kind: FileKind) -> &'static str {
 
 /// Appends the record to the history, unless the last `HISTORY_TAIL_BYTES` of the history hold it
 /// already. Returns whether the record was appended.
-///
-/// # Errors
-/// When the history cannot be read or written.
 pub(crate) fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError> {
     let read_error = |source| HistoryError::Read {
         path: history.to_owned(),
@@ -171,7 +168,8 @@ pub(super) fn contains(history: &Path, record: &Record) -> bool {
     read_tail(history).is_ok_and(|tail| is_in(&tail, record))
 }
 
-/// The newest backup that a migration has left in `dir`: its last entry, and its path.
+/// The newest backup that a migration has left in `dir`: the index of its last applied entry, and its
+/// path.
 pub(super) fn last_backup(dir: &DataDir) -> Option<(u64, PathBuf)> {
     let tail = read_tail(&dir.history()).ok()?;
     let mut records = tail
@@ -179,7 +177,7 @@ pub(super) fn last_backup(dir: &DataDir) -> Option<(u64, PathBuf)> {
         .rev()
         .filter_map(|line| serde_json::from_str::<Record>(line).ok());
     records.find_map(|record| {
-        // The directory may have moved since.
+        // Use only the recorded file name, because the data directory may have moved since.
         let backup = dir.path().join(record.backup?.file_name()?);
         durable::exists(&backup).then_some((record.last_applied?.index, backup))
     })
@@ -220,7 +218,7 @@ fn read_tail(path: &Path) -> std::io::Result<String> {
 /// Why the history could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// It cannot be read.
+    /// The history cannot be read.
     #[error("cannot read the history {}", path.display())]
     Read {
         /// The history.
@@ -228,7 +226,7 @@ pub enum HistoryError {
         /// The reason.
         source: std::io::Error,
     },
-    /// It cannot be written.
+    /// The history cannot be written.
     #[error(transparent)]
     Write(#[from] DurableError),
 }

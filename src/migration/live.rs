@@ -1,12 +1,13 @@
-//! The steps of a migration in the order of the live mode: the node serves between [`begin`] and
-//! the end of [`convert_at`].
+//! The live mode of a migration, in which the node serves while its state machine is copied. The node
+//! starts to serve after [`begin`], and [`convert_at`] then runs the remaining steps.
 //!
-//! Meanwhile the node's data is the source, which never changes, and the Raft log after the source's
-//! last entry. So a kill leaves a state machine, old or new, and a log that is ahead of it, and the
-//! next start needs no special case, whatever its mode.
+//! During the migration, the node's data consists of the source, which never changes, and the Raft log
+//! after the source's last applied entry. So a kill leaves a state machine, old or new, and a log that is
+//! ahead of it. The next start needs no special case for that, whatever its mode.
 //!
-//! But the state machine alone then lacks confirmed writes. A marker file tells that to the programs
-//! that would use it without its log. No decision about the migration depends on the marker.
+//! But the state machine alone then lacks acknowledged writes. A marker file tells that to the programs
+//! that would use the state machine without its log, and makes a start refuse if that log is gone. The
+//! marker plays no part in choosing the steps of a migration.
 
 use std::path::Path;
 
@@ -42,8 +43,8 @@ pub fn begin(
     Ok(executor.into_storage_to_open())
 }
 
-/// Does all steps that [`begin`] has left out, for the `commit` of the source that is served. The copy
-/// has what the source has, and no later write.
+/// Runs the steps that [`begin`] has left out, on the `commit` of the source that the node serves from.
+/// The copy has the source's data, and none of the writes that the node has served since.
 ///
 /// # Errors
 /// As [`prepare`](super::prepare).
@@ -57,7 +58,8 @@ pub fn convert_at(
     execute_while_serving(locked.dir(), options, &steps, control)
 }
 
-/// Like [`convert_at`], after a failure: looks at the directory anew, and tidies it, as a start would.
+/// Like [`convert_at`], after a failed attempt. Inspects the directory again and removes the leftovers,
+/// as a start would.
 pub(crate) fn convert_again(
     locked: &LockedDir,
     options: &MigrationOptions,
@@ -84,7 +86,7 @@ fn execute_while_serving(
     })
 }
 
-/// Makes or removes the marker, durably.
+/// Durably makes or removes the marker of an unfinished live migration.
 pub(crate) fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), DurableError> {
     let marker = dir.live_migration_unfinished();
     match (is_unfinished, durable::exists(&marker)) {
@@ -95,7 +97,8 @@ pub(crate) fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), 
     durable::fsync_parent(&marker)
 }
 
-/// Fails if `path` is the state machine of a directory with the marker.
+/// Fails if `path` is the state machine of a data directory whose live migration is unfinished. Such a
+/// file lacks the writes that are only in the Raft log.
 pub(crate) fn require_finished(path: &Path) -> Result<(), SourceError> {
     let dir = DataDir::new(durable::parent(path));
     let path = path.to_owned();

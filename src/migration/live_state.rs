@@ -1,5 +1,6 @@
-//! The state of a live migration. Its thread in `service` owns the state and makes every
-//! transition. All others read it, and send messages.
+//! Lets the rest of the node watch and control a live migration. The migration's worker thread in
+//! `service` owns the state and makes every transition. Other threads only read the state, and send
+//! commands to the worker.
 
 use std::sync::mpsc::Sender;
 
@@ -7,22 +8,24 @@ use tokio::sync::watch;
 
 use crate::protocol::api::responses::LiveMigration;
 
+/// A command for the worker thread, which reads it after an attempt has failed.
 pub(crate) enum LiveCommand {
     Retry,
     Stop,
 }
 
-/// Reads the state, and sends messages to its owner.
+/// Reads the state of a live migration, and sends commands to its worker thread.
 #[derive(Clone)]
 pub(crate) struct LiveHandle {
     /// `None` once the node serves from SQLite, and the copy is durable. The channel closes when the
-    /// owner ends.
+    /// worker thread ends.
     pub(crate) state: watch::Receiver<Option<LiveMigration>>,
     pub(crate) commands: Sender<LiveCommand>,
 }
 
 impl LiveHandle {
-    /// Returns once another attempt has begun; false if the migration had not failed.
+    /// Asks for another attempt, and returns true once it has begun. Returns false if the migration has
+    /// not failed, or the worker thread has ended.
     pub(crate) async fn retry(mut self) -> bool {
         let has_failed = matches!(
             *self.state.borrow_and_update(),

@@ -1,8 +1,24 @@
-//! Prepares the files of a data directory, so that storage may open them.
+//! Prepares the files of a data directory, so that a node may open them.
 //!
-//! The caller holds the directory's lock. `planner` detects what the directory holds, and plans the
-//! steps or refuses. `executor` runs the steps. **Begin with `Executor::migrate`**, which is the
-//! migration from redb to SQLite: back up, copy, verify, rename, rewrite the configuration.
+//! A start first reads the directory and plans its steps, or refuses. It then runs those steps while the
+//! caller holds the directory's lock. The largest step is the migration from redb to SQLite: back up,
+//! copy, verify, rename, rewrite the configuration. **Begin with `Executor::migrate`**, which does that.
+//! The file that is migrated is called the *source*. To *publish* a copy is to rename it to its final
+//! name, and to *retire* the source is to remove it, so that only its backup remains.
+//!
+//! - `detect` reads the directory, and plans the steps or explains why the start is refused.
+//! - `executor` runs the steps. `dry_run` makes their checks without running them.
+//! - `convert` checks, backs up, copies, verifies and publishes a state machine.
+//! - `finish` has the steps that follow the publishing of the copy.
+//! - `legacy` takes over the legacy release's Raft log and file names, and rolls back to that release.
+//! - `live` splits the steps so that the node can serve meanwhile. `live_state` shares its status.
+//! - `remove_leftovers` cleans up after an interrupted run.
+//! - `hard_links` keeps the node from writing to a file that is also a hard-linked backup.
+//! - `history` defines the record of a migration, and keeps `migrations.jsonl`.
+//! - `progress` defines the events and phases that the steps report, and `error` their errors.
+//! - `cli` is the program `aspen-migrate`.
+//!
+//! # Invariants
 //!
 //! The rename of the copy is **the commit point**: before it the source holds the node's data, after it
 //! the copy does. A legacy Raft log is replaced just before, by a rename that is a commit point of its
@@ -17,8 +33,9 @@
 //!   line to the history; remove old backups. Repeating one of these steps has no effect.
 //!
 //! No separate file tracks the progress, because such a file could disagree with the directory. The
-//! reserved names and the record in the copy show how far a run came. Only a rewrite of the
-//! configuration that has failed leaves a marker, so that the next start tries again.
+//! reserved names and the record in the copy show how far a run came. A migration makes only two marker
+//! files. A failed rewrite of the configuration leaves one, so that the next start tries again. The other
+//! warns that a live migration is unfinished: see [`live`].
 //!
 //! All work that is likely to fail or to take long comes before the first rename, for both log and
 //! state machine. So a start that fails or is stopped during that work has changed neither file.
@@ -26,7 +43,8 @@
 //!
 //! [`live`] does the same steps in another order, so that the node can serve meanwhile.
 //!
-//! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
+//! A node opens only the state machine that [`Prepared`] names, or the source that a live migration hands
+//! to it. So it cannot open unmigrated data by mistake.
 
 pub(crate) mod convert;
 pub(crate) mod dry_run;
@@ -95,7 +113,7 @@ impl MigrationOptions {
     }
 }
 
-/// Storage that may be opened.
+/// Proof that the data directory is prepared. It names the state machine that the node may open.
 #[derive(Debug)]
 pub struct Prepared {
     storage: StorageLocation,
@@ -140,9 +158,9 @@ pub fn prepare(
     prepare_keeping(locked, options, u64::MAX, control)
 }
 
-/// Like [`prepare`], but quicker: of a legacy Raft log it takes over only the entries that are not
-/// applied, and `log_keep` bytes before them; at most 1 MiB on a node without other members. The
-/// log's backup keeps the rest.
+/// Like [`prepare`], but quicker. From a legacy Raft log, it takes over only the entries that are not
+/// applied yet, and `log_keep` bytes of the applied entries before them. On a node without other members,
+/// those applied entries are limited to 1 MiB. The log's backup keeps the rest.
 ///
 /// # Errors
 /// As [`prepare`].
@@ -159,7 +177,8 @@ pub fn prepare_keeping(
     Ok(executor.into_prepared())
 }
 
-/// Plans a start for a program that embeds the migration, and tells its observer the warnings.
+/// Plans a start for a program that embeds the migration. Such a program has no node configuration, so
+/// the checks of the node's settings are skipped. Warnings go to the observer in `control`.
 fn plan_without_node(
     dir: &DataDir,
     options: &MigrationOptions,

@@ -18,7 +18,8 @@ use crate::rows::read_error::Unsortable;
 pub enum Phase {
     /// The legacy Raft log's own checksums are verified. Counted in bytes.
     LogCheck,
-    /// Every entry of the legacy Raft log is read. Counted in entries.
+    /// The entries of the legacy Raft log that will be taken over are read and checked. Counted in
+    /// entries.
     LogRead,
     /// The source's own checksums are verified. Counted in bytes.
     Check,
@@ -124,7 +125,7 @@ pub enum Unit {
 pub enum MigrationEvent<'a> {
     /// The source is about to be opened.
     Opening,
-    /// The source is open, intact, and has this many rows.
+    /// The source is open, has passed the checks before the copy, and has this many rows.
     Counted(u64),
     /// The source's metadata was read.
     Metadata(&'a Metadata),
@@ -162,14 +163,14 @@ pub enum MigrationEvent<'a> {
         /// Its length in bytes.
         bytes: u64,
     },
-    /// A file of a legacy node has got the name that fits its content.
+    /// A file of a legacy node was renamed to the name that Aspen uses, or was set aside.
     Renamed {
         /// Its old name.
         from: &'a Path,
         /// Its new name.
         to: &'a Path,
     },
-    /// The last commit of this file is torn. The one before it is taken, which loses no write.
+    /// The last commit of this file is torn. The commit before it is used, which loses no write.
     TornCommit(&'a Path),
     /// The data lacks writes that the legacy node had confirmed.
     WritesLost {

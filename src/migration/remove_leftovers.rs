@@ -9,11 +9,8 @@ use super::convert::backup;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 
-/// If a run was killed while it retired the redb state machine, gives that file its original name
-/// again. This start can then inspect the file and decide again.
-///
-/// # Errors
-/// When the file system refuses.
+/// If a run was killed while it retired the redb state machine, gives that file its original name again.
+/// This start can then inspect the file and decide again.
 pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
     let (path, retired) = (dir.redb(), names::retired(&dir.redb()));
     // A symbolic link is not a source: it stays, and the start reports it if it is in the way.
@@ -31,9 +28,6 @@ pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
 
 /// Removes `leftovers`. One exception: a leftover that is another program's displaced file (see
 /// [`backup::was_displaced`]) is renamed to a backup.
-///
-/// # Errors
-/// When the file system refuses.
 pub(super) fn remove(dir: &DataDir, leftovers: &[PathBuf]) -> Result<(), MigrationError> {
     for path in leftovers {
         let target = [dir.redb(), dir.raft_log()]

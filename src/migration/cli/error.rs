@@ -7,7 +7,7 @@ use crate::fs::names::{STATE_MACHINE_REDB, STATE_MACHINE_SQLITE};
 use crate::migration::MigrationError;
 use crate::os::exit::Exit;
 
-/// Why the tool failed.
+/// A failure to lock a data directory or to convert a file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OfflineError {
     /// A node or another tool holds the lock.
@@ -35,7 +35,7 @@ impl OfflineError {
     }
 }
 
-/// An [`OfflineError`], or a refusal that is no part of the library's interface.
+/// Any error of `aspen-migrate`: an [`OfflineError`], or a refusal of the given source and target.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ToolError {
     #[error(transparent)]

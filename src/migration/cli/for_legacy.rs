@@ -1,4 +1,5 @@
-//! `--for-legacy`: the checks that the conversion shares with its dry run, and then either of them.
+//! `--for-legacy`: checks whether the data can go back to the legacy release, and then runs the
+//! conversion or its dry run.
 
 use super::error::ToolError;
 use crate::migration::convert::{Conversion, convert, convert_dry};
@@ -38,17 +39,18 @@ pub(super) fn run(
     Ok((record, found.limits))
 }
 
-/// The disk space that a snapshot of `bytes` takes. Fails if it cannot be written.
+/// The disk space that a legacy snapshot of `bytes` bytes takes in a redb file. Fails if the snapshot is
+/// too large for redb or for this machine's memory.
 fn space_for_snapshot(bytes: u64) -> Result<u64, ToolError> {
-    /// More than the snapshot's key and the header of its page take.
+    /// An upper bound for the snapshot's key and the header of its page.
     const OVERHEAD_BYTES: u64 = 64;
-    // redb puts the value into one page, whose size is a power of two, and holds that in memory.
+    // redb puts the value into one page, whose size is a power of two, and holds that page in memory.
     let page = (bytes + OVERHEAD_BYTES).next_power_of_two();
     let too_large_for = |limit| Err(ToolError::SnapshotTooLarge { bytes, limit });
     if bytes > legacy_snapshot::MAX_BYTES {
         return too_large_for("redb");
     }
-    // While it is written, the encoded value is in memory as well.
+    // While the page is written, the encoded snapshot is in memory as well.
     if !memory::can_hold(page + bytes) {
         return too_large_for("this machine's memory");
     }

@@ -1,8 +1,14 @@
-//! The offline tool, `aspen-migrate`: one conversion in either direction, started by an operator.
+//! The program `aspen-migrate`, with which an operator converts the state machine of a stopped node from
+//! redb to SQLite or back.
 //!
-//! The source's first bytes decide the direction, but with `--for-legacy` the target's name
-//! does. No backup is made: the source stays where it is, untouched, and the operators' guide says
-//! to copy it first.
+//! The source's first bytes decide the direction. With `--for-legacy`, the target's name decides the
+//! backend instead. No backup is made: the source stays where it is, untouched, and the operators'
+//! migration guide says to copy it first.
+//!
+//! - `arguments` defines the command line.
+//! - `for_legacy` writes the files for a rollback to the legacy release.
+//! - `output` prints the progress and the result.
+//! - `error` defines the errors and their exit codes.
 
 mod arguments;
 mod error;
@@ -42,14 +48,16 @@ use crate::rows::read_error::SourceError;
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const PACKAGED_CTL: &str = "/usr/bin/aspenctl";
-/// Standard output is the guide's, and ends with a restart.
+/// A warning for standard error. Standard output must match the migration guide, whose last step is to
+/// restart the node. That step is dangerous while the node's unit still starts the legacy program.
 const LEGACY_UNIT_NOTE: &str = "if the node's unit still starts the legacy program, do not restart it. That \
     program ignores the backend in the configuration file, and can lose writes when it starts on redb. \
     To start this release on the converted data instead, run: aspenctl upgrade";
 
-/// A flag that SIGTERM, SIGINT and, except under `nohup`, SIGHUP set. The conversion sees it and stops.
-/// If it has not stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe:
-/// the source is only read. An unfinished file has a reserved name, and the next run replaces that file.
+/// Returns a flag that is set by SIGTERM, SIGINT and, except under `nohup`, SIGHUP. The conversion polls
+/// the flag and stops. If it has not stopped within [`threads::STOP_WITHIN`], the process exits anyway.
+/// That is safe, because the source is only read. An unfinished copy has a reserved name, and the next
+/// run replaces it.
 #[must_use]
 pub fn stop_on_signals() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
@@ -96,7 +104,8 @@ pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
     }
 }
 
-/// Whether the legacy program was the last to run on the converted data, and the package is installed.
+/// Whether to print [`LEGACY_UNIT_NOTE`]: the conversion was within a node's data directory, the legacy
+/// program was the last to run there, and the packaged `aspenctl` is installed.
 fn may_restart_legacy_program(arguments: &MigrateArguments) -> bool {
     let dir = DataDir::new(durable::parent(&arguments.source));
     !arguments.for_legacy
@@ -141,7 +150,8 @@ fn convert_files(
             retired_later(source, target),
         )
     };
-    // Only the copy that this node will open gets the rest from the Raft log.
+    // During a live migration, the newest writes are only in the Raft log. The node replays them into a
+    // copy that it opens itself, but any other copy would lack them.
     if files_to_retire.is_empty() {
         live::require_finished(source).map_err(MigrationError::from)?;
     }
@@ -181,8 +191,9 @@ fn convert_files(
     }
 }
 
-/// Warns of what the Raft log says about `source`. Fails if the copy `is_for_its_node`, and that is a
-/// member which would refuse to start.
+/// Prints warnings about what the Raft log has revealed about `source`. `is_for_its_node` says that the
+/// source's own node will open the copy. In that case, fails if the log is out of order and the cluster
+/// has other members, because the node would refuse to start.
 fn check_overrides(
     source: &Path,
     overrides: &SourceOverrides,

@@ -1,5 +1,6 @@
-//! What the tool prints: the guide's lines on standard output, a progress bar
-//! on standard error when that is a terminal, or one JSON object.
+//! What `aspen-migrate` prints. Standard output gets either the lines that the operators' migration guide
+//! shows, or one JSON object. Standard error gets warnings, errors and, if it is a terminal, a progress
+//! bar.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -28,14 +29,15 @@ const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"
 /// Standard output and standard error of one run.
 pub(super) struct Output<'a> {
     arguments: &'a MigrateArguments,
-    /// The Raft log that is made in addition, if the target is for the legacy release.
+    /// With `--for-legacy`, the path of the Raft log that is written beside the target.
     legacy_log: Option<PathBuf>,
     /// The backends of the source and of the target.
     backends: Mutex<(FileKind, FileKind)>,
+    /// The progress bar that is on the screen, and the phase that it shows.
     bar: Mutex<Option<(Phase, ProgressBar)>>,
     /// Whether standard error is a terminal.
     has_terminal: bool,
-    /// Why standard output cannot be written.
+    /// The first error from writing to standard output. Nothing more is printed there after it.
     failure: Mutex<Option<std::io::Error>>,
 }
 
@@ -71,8 +73,9 @@ impl<'a> Output<'a> {
         !self.arguments.json && !self.arguments.quiet
     }
 
-    /// Every row is compared in any case, but with `--verify` alone the lines must be the guide's.
-    /// They count only the rows that were also looked up by their keys, and have no checksum.
+    /// Whether the verification must be reported exactly as the migration guide shows it, which is the
+    /// case with `--verify` alone. The guide's lines count only the rows that were also looked up by
+    /// their keys, and omit the digest. Every row is compared in any case.
     fn is_as_in_the_guide(&self) -> bool {
         self.arguments.verify && !self.arguments.full_verify && !self.arguments.for_legacy
     }
@@ -98,7 +101,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// A failure does not stop the conversion: [`finish`](Self::finish) reports it.
+    /// Prints a line on standard output, whatever the format. A write error does not stop the conversion:
+    /// [`finish`](Self::finish) reports it.
     fn print(&self, text: &str) {
         let (mut failure, mut out) = (self.failure.lock(), std::io::stdout());
         if failure.is_none() {
@@ -106,8 +110,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// The exit code of a run that has done its work. A lost report is an error, unless its reader
-    /// has closed the pipe, as `head` does.
+    /// The exit code of a run that has done its work. A failure to print the report is an error, unless
+    /// the reader has closed the pipe, as `head` does.
     pub(super) fn finish(&self) -> Exit {
         let failure = self.failure.lock().take();
         let Some(error) = failure.filter(|it| it.kind() != std::io::ErrorKind::BrokenPipe) else {

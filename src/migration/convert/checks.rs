@@ -29,7 +29,7 @@ use crate::rows::read_error::{SourceError, Unsortable};
 pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
-/// What an empty redb file takes in addition.
+/// The size of an empty redb file. A copy in redb needs this in addition to [`FIXED_BYTES`].
 const FIXED_REDB_BYTES: u64 = 2 << 20;
 /// A migration makes 7 files: the copy, a new Raft log, a backup of each old file, the sorted rows,
 /// `migrations.jsonl` and the rewritten configuration file. The node then needs 2 more files beside
@@ -61,11 +61,8 @@ pub(crate) struct PlannedWrites<'a> {
     pub files_to_retire: &'a [PathBuf],
 }
 
-/// Finds the problems that do not depend on the rows. A lack of space is not among them: if the
-/// result is [`FreeSpace::Tight`], [`check_rows`] must decide that.
-///
-/// # Errors
-/// When the free space cannot be queried.
+/// Finds the problems that do not depend on the rows. A lack of space is not among them: if the result is
+/// [`FreeSpace::Tight`], [`check_rows`] must decide whether the space is enough.
 pub(crate) fn check(
     source: &Source,
     planned: PlannedWrites<'_>,
@@ -80,18 +77,19 @@ pub(crate) fn check(
     Ok((space, problems))
 }
 
-/// For a dry run that has passed: a warning if the node would refuse writes after the migration.
+/// For a dry run that has passed: a warning if the migration would leave so little free space that the
+/// node would refuse writes.
 pub(crate) fn warning_of_reserve(source: &Path, planned: PlannedWrites<'_>) -> Option<String> {
-    // In the end, the backup has taken the place of the source.
+    // Do not count the backup: once the source is retired, the backup only takes the source's space.
     let planned = PlannedWrites {
         backup: None,
         ..planned
     };
     let dir = durable::parent(planned.target);
     let source = Source::peek(source, FileRole::StateMachine).ok()?;
-    // The upper bound usually saves a pass over the rows.
+    // If even the upper bound leaves enough space, as it usually does, the rows need not be read.
     reserve::warning_after(dir, estimate_written_bytes(&source, planned))?;
-    // A running node can disturb that pass.
+    // A running node can make the measuring fail. The source's length is then the estimate.
     let bytes = measure(&source, planned).map_or(source.identity().length, |(needed, _)| {
         needed - RESERVE_BYTES
     });
@@ -136,8 +134,9 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
 /// of each row. Returns 0 if the size of `source` cannot be read.
 #[must_use]
 pub(crate) fn estimate_backup_and_copy_bytes(source: &Path, backup: Option<BackupKind>) -> u64 {
-    /// SQLite takes most for keys of a little more than 1000 bytes: each index entry then has an
-    /// overflow page. redb takes most for long keys, too (see [`CopySize::bytes`]).
+    /// How many times larger than its source a copy can be. SQLite's worst case is keys of a little more
+    /// than 1000 bytes: each index entry then has an overflow page. redb's worst case is long keys, too
+    /// (see [`CopySize::bytes`]).
     const MAX_GROWTH: u64 = 8;
     let [wal, ..] = names::sqlite_companions(source);
     let in_wal = durable::metadata(&wal).map_or(0, |metadata| metadata.len());
@@ -202,12 +201,8 @@ pub(crate) fn dry_run_with_warning<E: From<DurableError>>(
     Ok((LiveDryRun { rows, problems }, warning))
 }
 
-/// Reads every row of a verified source, and reports a lack of space and the rows that are too
-/// large for SQLite. If space is short, frees the temporary file of sorted rows and checks the
-/// space again.
-///
-/// # Errors
-/// When the source or the file system fails.
+/// Reads every row of a verified source, and reports a lack of space and the rows that are too large for
+/// SQLite. If space is short, frees the temporary file of sorted rows and checks the space again.
 pub(crate) fn check_rows(
     source: &mut Source,
     planned: PlannedWrites<'_>,
@@ -225,12 +220,8 @@ pub(crate) fn check_rows(
     Ok(problems)
 }
 
-/// Like [`check_rows`], but finds only the rows that SQLite cannot hold. Use it while the backup is
-/// being written: `check_rows` would then count the backup twice, as used space and as needed
-/// space.
-///
-/// # Errors
-/// When the source fails.
+/// Like [`check_rows`], but finds only the rows that SQLite cannot hold. Use it while the backup is being
+/// written: `check_rows` would then count the backup twice, as used space and as needed space.
 pub(crate) fn check_row_sizes(
     source: &mut Source,
     planned: PlannedWrites<'_>,
@@ -238,8 +229,8 @@ pub(crate) fn check_row_sizes(
     measure_with_fallback(source, planned).map(|(_, problems)| problems)
 }
 
-/// Normalizes `error`. If space ran out, it gets the bytes that the dry run asks for. That happens
-/// only in a write, and so after `source` was verified.
+/// Normalizes `error`. If space ran out, measures the rows, so that the error names the same number of
+/// needed bytes as a dry run would. Space runs out only in a write, and so after `source` was verified.
 pub(super) fn with_needed_bytes(
     error: MigrationError,
     mut source: Source,
@@ -249,7 +240,7 @@ pub(super) fn with_needed_bytes(
         Some(_) => measure_with_fallback(&mut source, planned).map_or(0, |(needed, _)| needed),
         None => 0,
     };
-    // Its sorted rows must not count as used space.
+    // Remove the source's temporary file of sorted rows before the free space is read for the message.
     drop(source);
     error.normalize(planned.target, needed)
 }
@@ -298,9 +289,6 @@ pub(in crate::migration) fn measure(
 }
 
 /// Finds the problems that prevent replacing `path`, if copy and backup take at most `bytes`.
-///
-/// # Errors
-/// When the free space cannot be queried.
 pub(crate) fn check_replaceable(
     path: &Path,
     bytes: u64,

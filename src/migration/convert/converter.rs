@@ -33,14 +33,15 @@ use crate::rows::write_error::TargetError;
 use crate::sqlite::build::{Purpose, Unverified};
 use crate::sqlite::{self, Access, MAX_ROW_BYTES, build};
 
-/// A conversion whose source is open and locked, and has passed the preflight.
+/// A conversion whose source is open and locked, and which has passed [`Converter::run_checks`].
 pub(crate) struct Converter<'a> {
     request: &'a Conversion<'a>,
     overrides: &'a SourceOverrides,
     control: &'a Control<'a>,
     source: Source,
+    /// The identity of the file that `source` reads. The backup thread shares it.
     original: Arc<SourceFile>,
-    /// Whether the preflight has verified the source's checksums already.
+    /// Whether [`Converter::run_checks`] has verified the source's checksums already.
     is_source_checked: bool,
     seconds: Seconds,
 }
@@ -52,8 +53,9 @@ struct WrittenCopy {
     metadata: Metadata,
 }
 
+/// A copy that is written, but not yet compared with its source.
 pub(crate) struct UnverifiedCopy {
-    /// `None` for a copy in redb.
+    /// The handle that verifies a SQLite copy; `None` for a copy in redb.
     sqlite: Option<Unverified>,
     copy: WrittenCopy,
 }
@@ -62,7 +64,7 @@ pub(crate) struct UnverifiedCopy {
 pub(crate) struct AcceptedCopy(WrittenCopy);
 
 impl<'a> Converter<'a> {
-    /// Opens the source read-only, under a shared lock, and runs the preflight.
+    /// Opens the source read-only, under a shared lock, and checks that the conversion can succeed.
     pub(crate) fn open(
         request: &'a Conversion<'a>,
         overrides: &'a SourceOverrides,
@@ -89,8 +91,8 @@ impl<'a> Converter<'a> {
         }
     }
 
-    /// Backs the source up on another thread, if the request asks for a backup, while `make_copy` runs on
-    /// this one. Returns when both the backup and the copy are durable.
+    /// Runs `make_copy` on this thread while another thread backs the source up, if the request asks for
+    /// a backup. Returns when both the backup and the copy are durable.
     pub(crate) fn back_up_during(
         mut self,
         make_copy: impl FnOnce(&mut Self) -> Result<AcceptedCopy, MigrationError>,
@@ -195,8 +197,8 @@ impl<'a> Converter<'a> {
     }
 
     /// Checks disk space, permissions and file systems. If space is tight, the rows are measured before
-    /// the backup takes any of it. They are also checked after any problem, so that the operator sees
-    /// all problems at once.
+    /// the backup uses any of that space. The rows are also checked if another problem was found, so that
+    /// the operator sees all problems at once.
     fn run_checks(&mut self) -> Result<(), MigrationError> {
         let planned = self.request.planned_writes();
         let (space, mut problems) = checks::check(&self.source, planned)?;
@@ -210,8 +212,9 @@ impl<'a> Converter<'a> {
         fail_on_problems(problems)
     }
 
-    /// Verifies the source's own checksums, and that no row is too large. If the source is in the page
-    /// cache, the pages of its pairs are left to the copy, which verifies each page that it reads.
+    /// Verifies the source's own checksums, and that no row is too large. If a redb source is in the page
+    /// cache, the pages with its key-value pairs are skipped here: the copying verifies the checksum of
+    /// each page that it reads.
     fn check_source(&mut self) -> Result<(), MigrationError> {
         let source = &mut self.source;
         let started = Instant::now();
@@ -259,8 +262,8 @@ impl<'a> Converter<'a> {
         Ok((record, unpublished))
     }
 
-    /// Ends a failed conversion. Names a changed source as the cause of `error`, or adds how much space
-    /// is needed.
+    /// Returns the error to report for a failed conversion. If another program has changed the source,
+    /// that replaces `error` as the likely cause. If space ran out, the error says how much is needed.
     fn explain(self, error: MigrationError) -> MigrationError {
         let error = self.original.explain(error, self.request.backup.is_some());
         checks::with_needed_bytes(error, self.source, self.request.planned_writes())

@@ -1,13 +1,20 @@
-//! Copies a state machine into another backend or file format. The node, `aspen-migrate` and the
-//! restore command of `aspenctl` share this code.
+//! Copies a state machine into another backend or file format. The node, `aspen-migrate`, and the
+//! restore, repair and rollback of `aspenctl` share this code.
+//!
+//! The source is only read. Its rows are written to a temporary file beside the target, which is read
+//! back, compared with the source, and synced. Meanwhile another thread backs the source up, if a backup
+//! is wanted. The caller then publishes the copy with one rename.
 //!
 //! - `converter`: the steps up to a durable copy: open, back up, copy, verify.
 //! - `publish`: the rename of the copy, which is the commit point.
 //! - [`checks`]: checks space, permissions, file systems and the size of rows.
-//! - `open_source`: opens and checks a source, and reports the progress.
+//! - `open_source`: opens a source and verifies its checksums, with progress reports.
+//! - `source_file`: notices if another program changes or replaces the source, and retires the source.
+//! - `backup`: makes, finds and removes backups of a source.
 //!
 //! Any step may fail safely. Until [`Converted::publish_to`] renames the copy, a failure removes every
-//! file that this run made. Only a backup stays, if the source has changed or lost its name.
+//! file that this run made. The one exception is the backup, which stays if the source has changed or
+//! lost its name.
 
 pub(crate) mod checks;
 mod converter;
@@ -48,11 +55,11 @@ pub struct Conversion<'a> {
     pub source: &'a Path,
     /// The file to create.
     pub target: &'a Path,
-    /// Its backend.
+    /// The target's backend.
     pub target_kind: FileKind,
-    /// Whether the target is for the legacy release. It then lacks the data that a legacy node does
-    /// not know. A redb file has format v2 and a snapshot. What these two add to its size belongs in
-    /// `extra_bytes`.
+    /// Whether the target is for the legacy release. It then lacks the data that a legacy node does not
+    /// know. A redb target gets file format v2 and a snapshot. Both make the file larger, and the caller
+    /// must count that in `extra_bytes`.
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
@@ -125,7 +132,8 @@ pub struct Converted {
 }
 
 impl Converted {
-    /// Gives the copy its name: the commit point. `if_exists` decides about a file at `target`.
+    /// Renames the copy to `target`, which is the commit point. `if_exists` says what to do if a file has
+    /// that name already. Returns the source, still locked, the record, and the source's backup.
     ///
     /// # Errors
     /// When the source or its backup was changed, the rename fails, or `control` says to stop. The
@@ -149,8 +157,8 @@ impl Converted {
         handle.map_err(SourceError::read(&temporary.path))
     }
 
-    /// The condition for a start's commit point, after which the source is retired. Only a bug can
-    /// break it.
+    /// Fails if the source has no backup. A start checks this before its commit point, because the source
+    /// is retired afterwards. Only a bug can make the check fail.
     pub(super) fn require_backup(&self) -> Result<(), MigrationError> {
         if self.unpublished.backup.is_some() {
             return Ok(());
@@ -179,7 +187,7 @@ pub fn convert(
     convert_with(request, &SourceOverrides::default(), control)
 }
 
-/// Like [`convert`], with `overrides` for what the source holds.
+/// Like [`convert`], but `overrides` chooses the source's commit and adjusts the copy's metadata.
 pub(crate) fn convert_with(
     request: &Conversion<'_>,
     overrides: &SourceOverrides,
@@ -191,9 +199,9 @@ pub(crate) fn convert_with(
     })
 }
 
-/// The dry run: runs the preflight, checks the source, measures every row, and writes nothing. Finds
-/// the problems that [`convert`] would find before it copies. The checksum in the returned record
-/// has no meaning.
+/// The dry run: checks the environment and the source, measures every row, and writes nothing. Finds the
+/// problems that [`convert`] would find before it copies. No digest is computed, so the field `checksum`
+/// of the returned record has no meaning.
 ///
 /// # Errors
 /// When a problem would prevent the conversion.

@@ -47,7 +47,8 @@ pub(crate) fn open_page_by_page(
     })
 }
 
-/// Verifies the source's own checksums, and that its content fits the role `role`.
+/// Verifies the source's own checksums, and that the file is what `role` says: a state machine or a Raft
+/// log.
 pub(crate) fn check(
     source: &mut Source,
     role: FileRole,
@@ -56,7 +57,8 @@ pub(crate) fn check(
     report_check(source, control, |source| source.check_integrity(role))
 }
 
-/// Like [`check`], with [`Source::check_before_scan`].
+/// Like [`check`] for a state machine, but may leave the pages with the key-value pairs to the scan that
+/// follows: see [`Source::check_before_scan`].
 pub(super) fn check_before_copy(
     source: &mut Source,
     control: &Control<'_>,
@@ -75,7 +77,7 @@ fn report_check(
         total: bytes_to_read(source.identity(), source.file()),
     };
     with_progress(probe, control, || check(source))?;
-    // The last report may be from the very beginning of a quick check.
+    // Report the final count: after a quick check, the last periodic report may be from its very start.
     if let Some(read) = source.overlay().map(|it| it.bytes_read()) {
         control.observer.work(Phase::Check, read, read);
     }
@@ -91,7 +93,8 @@ fn report_check(
 }
 
 /// Estimates the bytes that are read until the integrity check is done. Aspen's own check is one pass
-/// over the file. If redb checks the allocator, it reads the pages in use, about half of it, twice.
+/// over the file. If redb also checks its allocator state, redb reads the pages in use twice. Those are
+/// about half of the file, so they add up to a second pass.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file.metadata().map_or(identity.length, |metadata| {
         backup::allocated_bytes(&metadata)
@@ -106,7 +109,9 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
 
 /// The handles that measure the progress of a long step and interrupt it.
 struct ProgressProbe {
+    /// Counts the bytes that are read from a redb source.
     overlay: Option<ReadOnlyOverlay>,
+    /// Interrupts the running statement of a SQLite source.
     interrupter: Option<InterruptHandle>,
     /// The estimate of [`bytes_to_read`].
     total: u64,
@@ -177,8 +182,8 @@ mod tests {
         }
     }
 
-    /// A start that makes no progress aborts. Progress used to end at the expected number of bytes,
-    /// so a large file that needed more reads was never migrated.
+    /// A start that makes no progress aborts. If progress ended at the expected number of bytes, a large
+    /// file that needs more reads could never be migrated.
     #[test]
     fn reading_more_bytes_than_expected_counts_as_progress() {
         let (sender, reports) = channel();

@@ -35,15 +35,16 @@ pub(crate) fn file_for_copy(
     Ok(copy)
 }
 
-/// Renames `copy`, whose content must be durable. It replaces `original`, if that is given.
-/// Otherwise `target` must not exist. The rename is durable after [`durable::fsync_parent`].
+/// Renames `copy` to `target`. The copy's content must be durable already. If `original` is given, the
+/// copy replaces that file; otherwise `target` must not exist. The rename is durable after
+/// [`durable::fsync_parent`].
 pub(crate) fn rename_into_place(
     copy: &TemporaryFile,
     target: &Path,
     original: Option<&SourceFile>,
 ) -> Result<(), MigrationError> {
     copy.lock_and_check_name()?;
-    // The preflight checked this too, but a companion file may have appeared since then.
+    // `checks::check` looked for this too, but a companion file may have appeared since then.
     if FileKind::of(&copy.file).map_err(SourceError::read(&copy.path))? == FileKind::Sqlite
         && let Some(path) = checks::stray_companion(target)
     {
@@ -126,6 +127,7 @@ impl Unpublished {
 pub(crate) struct NewBackup {
     pub(super) backup: Backup,
     original: Arc<SourceFile>,
+    /// Whether the backup stays when the guard is dropped.
     kept: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The file that is migrated. The examined file is held open until it is retired, even if another
-//! file has its name by then.
+//! Guards the file that is migrated against other programs. The file that was first examined is held open
+//! until it is retired, even if another file has taken its name by then.
 //!
 //! Other programs ignore our locks: an operator may rename a newer file over the source, or copy
 //! one into it, during the migration. A file other than the examined one is never removed, replaced
@@ -30,9 +30,6 @@ pub(crate) struct SourceFile {
 
 impl SourceFile {
     /// The file that `source` reads.
-    ///
-    /// # Errors
-    /// When the file cannot be inspected.
     pub(crate) fn of(source: &Source) -> Result<Self, SourceError> {
         let file = source.file().try_clone();
         Self::new(source.path(), file, source.identity())
@@ -70,7 +67,7 @@ impl SourceFile {
         &self.fingerprint
     }
 
-    /// Whether its path still names this file.
+    /// Whether the path at which the file was examined still names this file.
     pub(crate) fn is_at_its_path(&self) -> Result<bool, SourceError> {
         let found = self.handle.is_at(&self.path);
         found.map_err(SourceError::read(&self.path))
@@ -80,7 +77,8 @@ impl SourceFile {
     /// is not compared: SQLite's own locks protect it, and its WAL may be checkpointed meanwhile.
     pub(crate) fn check_content(&self) -> Result<(), MigrationError> {
         if self.kind == FileKind::Sqlite {
-            // SQLite reports the pages that it cannot read as corrupt.
+            // A SQLite source reports unreadable pages as corrupt. Read one byte to get the disk's own
+            // error.
             let read = self.handle.file().read_at(&mut [0], 0);
             read.map_err(SourceError::read(&self.path))?;
             return Ok(());
@@ -126,8 +124,8 @@ impl SourceFile {
         MigrationError::Replaced(self.path.clone())
     }
 
-    /// Replaces this file by the file `new`. The two files exchange their names. Then this file is
-    /// removed under the name `new`.
+    /// Replaces this file by the file at `new`. The two files exchange their names, and then this file,
+    /// which has the name `new` by then, is removed.
     pub(crate) fn replace_with(&self, new: &Path) -> Result<(), MigrationError> {
         if !self.handle.replace(&self.path, new)? {
             return Err(self.replaced());
@@ -183,7 +181,7 @@ impl SourceFile {
     /// Removes `name`, a name of this file. If the file has another hard link, that link may be its
     /// backup, so the file is first made private: legacy nodes make their files world-readable.
     fn remove(&self, name: &Path) -> Result<(), DurableError> {
-        // `name` is gone already where a file system cannot exchange two names.
+        // On a file system that cannot exchange two names, `name` is gone already.
         let links_to_remove = u64::from(durable::exists(name));
         if self
             .handle

@@ -10,7 +10,7 @@ use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::progress::{Observer, Phase};
 use crate::rows::read_error::Unsortable;
 
-/// Notes whether a source was left to redb.
+/// Notes whether the copy gave up the sorted rows, and read the source in key order instead.
 #[derive(Default)]
 struct Listener(AtomicBool);
 
@@ -46,8 +46,8 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
     some_leaves(&path);
     let mut source = sorted(&path).unwrap();
     let expected = scan(&source).unwrap();
-    // What a defect could have sorted: values without their first byte, all or the later ones, or a
-    // row less.
+    // Sorted rows as a bug could have corrupted them: all values lack their first byte, only the later
+    // values do, or one row is missing.
     let short: Vec<_> = expected
         .iter()
         .map(|(key, value)| (key.as_str(), &value[1..]))

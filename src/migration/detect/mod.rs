@@ -1,17 +1,22 @@
-//! Decides a start. Every reason for which a node refuses its data or its settings for that data is
-//! in this folder.
+//! Decides what a start does with a data directory. Every reason for which a node refuses its data, or
+//! its settings for that data, is in this directory.
 //!
-//! - `facts` reads the directory once, without locks. `raft_log` compares the log with the state machine.
-//! - `rules` is a pure function from a `request` and these facts to a `plan`: steps, warnings and errors
-//!   (`start_problem`). `decide` has the table that says which state machine holds the data.
+//! Planning has three stages: read the facts from the disk, apply pure rules to them to get a plan, and
+//! put the plan into words. A start hands the plan's steps to `executor`, and a dry run hands them to
+//! `dry_run`. Those two find what only reading or writing all data shows: a failed checksum, or a lack of
+//! space.
+//!
+//! - `request` says which start is to be planned, and who asks.
+//! - `facts` reads the directory once, without locks.
+//! - `decide` has the table that says which state machine holds the data.
+//! - `raft_log` reads the Raft log, and compares it with the state machine.
+//! - `rules` is a pure function from the request and the facts to a plan.
+//! - `plan` defines the plan with its steps and warnings, and `start_problem` its errors.
 //! - `messages` turns the plan into text for the operator.
+//! - `standalone` gives a start's answers to the tools that read one state machine.
+//! - `summary` reads the figures of a data directory, such as its keys and members, for `aspenctl`.
 //!
-//! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
-//! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
-//!
-//! `standalone` gives the same answers to the tools that read one state machine.
-//!
-//! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
+//! Planning changes nothing, apart from the SQLite rollback that [`decide::inspect`] describes.
 
 pub(crate) mod decide;
 pub(crate) mod facts;
@@ -40,7 +45,8 @@ pub(crate) fn plan_start(request: &StartRequest<'_>) -> StartPlan {
     rules::plan(request, StartFacts::read(request))
 }
 
-/// The steps of another attempt at a live migration, whose node serves the `commit` of its source.
+/// Plans another attempt at a live migration that has failed. The node is serving from the `commit` of
+/// the redb source.
 pub(crate) fn plan_retry(
     dir: &DataDir,
     commit: CommitChoice,

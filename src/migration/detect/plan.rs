@@ -28,7 +28,8 @@ pub(crate) struct StartPlan {
     pub(crate) initial_state: InitialState,
     /// Whether a node without a cluster waits for a leader, and does not form a cluster.
     pub(crate) waits_for_leader: bool,
-    /// What the node's record becomes before the first step, if the node changes its cluster.
+    /// The new content of the node's cluster record, if the node changes its cluster. It is written
+    /// before the first step.
     pub(crate) record: Option<ClusterRecord>,
     /// The space for taking over a legacy Raft log, once a dry run has measured it.
     pub(crate) log_bytes: u64,
@@ -51,28 +52,33 @@ pub(crate) enum StartStep {
     OpenSource(CommitChoice),
     /// Reads and checks the log that is to be taken over.
     CheckLog(LogToTakeOver),
-    /// Checks that the log can be replaced, unless a conversion checks both files together.
+    /// Checks that there is space and permission to replace the log. Not planned if a conversion checks
+    /// the log and the state machine together.
     CheckLogReplaceable,
-    /// Gives the SQLite state machine blocks of its own, if it has another hard link.
+    /// Replaces the SQLite state machine by a copy if it has another hard link, so that writes do not
+    /// change the file under its other name.
     BreakDatabaseHardLinks,
-    /// The same for a redb file.
+    /// Replaces this redb file by a copy if it has another hard link.
     BreakHardLink(PathBuf),
-    /// Makes these keys permanent.
+    /// Removes the TTLs of these keys, which the legacy program may have overwritten.
     ClearStaleTtls(Vec<String>),
     CreateEmpty(FileKind),
     /// The whole migration of a redb state machine, or its upgrade to the current format of redb. It
     /// also takes over a log that was checked and not yet taken over.
     Convert(RedbToConvert),
+    /// Replaces the log that `CheckLog` has checked by a copy in the current format.
     TakeOverLog,
     /// Retires the source of a copy that is published already.
     RetireSource(Box<Record>),
-    /// Rewrites the configuration and the history for a migration that is published: the given one, or
-    /// else the one whose source this start has retired.
+    /// Records a published migration in the configuration and the history. `None` stands for the
+    /// migration whose source an earlier `RetireSource` step has retired.
     FinishMigration(Option<Box<Record>>),
-    /// The permission to start empty holds for one start. It must not cover a later loss.
+    /// Removes the file `start-empty`. The permission to start empty holds for one start, and must not
+    /// cover a later loss of data.
     RemoveStartEmpty,
-    /// Here the caller opens storage and starts the node; redb recovers these files. A live migration does
-    /// the remaining steps while the node serves.
+    /// The point at which the caller opens storage and starts the node. It lists the files that redb
+    /// opens in place, and recovers if necessary. A live migration runs the remaining steps while the
+    /// node serves.
     Serve(Vec<OwnRedbFile>),
 }
 
@@ -81,9 +87,10 @@ pub(crate) enum StartStep {
 pub(crate) struct LogToTakeOver {
     pub(crate) path: PathBuf,
     pub(crate) commit: CommitChoice,
-    /// Of the state machine that the new log must continue.
+    /// The metadata of the state machine that the new log must continue.
     pub(crate) state: Box<Metadata>,
-    /// Whether only a short tail is read and taken over, because clients wait for it.
+    /// Whether only a short tail of the log is read and taken over. A live migration does that, because
+    /// clients wait until the log is taken over.
     pub(crate) is_tail_only: bool,
 }
 
@@ -93,6 +100,7 @@ pub(crate) struct RedbToConvert {
     pub(crate) path: PathBuf,
     pub(crate) commit: CommitChoice,
     pub(crate) target: FileKind,
+    /// The number of keys, for the description of the plan.
     pub(crate) keys: u64,
 }
 
@@ -101,7 +109,7 @@ pub(crate) struct RedbToConvert {
 pub(crate) struct OwnRedbFile {
     pub(crate) path: PathBuf,
     pub(crate) role: FileRole,
-    /// If not, redb verifies all of it when it opens the file.
+    /// Whether the file was closed cleanly. If not, redb verifies the whole file when it opens it.
     pub(crate) closed_cleanly: bool,
 }
 
@@ -111,24 +119,24 @@ pub(crate) enum InitialState {
     /// From its state machine.
     #[default]
     Existing,
-    /// From its Raft log, which has all entries of this missing state machine.
+    /// From the Raft log, which has every entry. The path is that of the missing state machine.
     ReplayLog(PathBuf),
-    /// From nowhere, although these paths may hold some.
+    /// The node starts empty, although these paths may hold data.
     Empty(Vec<PathBuf>),
 }
 
 /// What an operator should know of a start that goes ahead.
 #[derive(Debug)]
 pub(crate) enum StartWarning {
-    /// The commit before the torn last commit of this file is taken.
+    /// The last commit of this file is torn, so the commit before it is used.
     TornCommit(PathBuf),
     /// The legacy release has lost writes.
     WritesLost(InvalidLogState),
     /// The state machine has applied entries, and a new log begins after them.
     LogMissing,
-    /// The rows do not match their checksum. The node starts, to be repaired.
+    /// The state machine's rows are corrupt. The node starts, so that it can be repaired.
     CorruptRows,
-    /// The number of keys with a TTL that a legacy program may have overwritten.
+    /// This many keys lose their TTL, because the legacy program may have overwritten them.
     TtlsCleared(usize),
     /// The legacy node had no cluster, and this node forms one.
     LegacyNodeBootstraps,
@@ -140,7 +148,8 @@ pub(crate) enum StartWarning {
     UnlistedMembers(Vec<u64>),
     /// SQLite's files without their database, beside a state machine in redb.
     CompanionsLeft(Vec<PathBuf>),
-    /// A dry run has found what the node would meet only while it serves.
+    /// A dry run has found a failure that would not prevent the start, but would occur while the node
+    /// serves.
     FailsWhileServing(MigrationError),
     /// A dry run has found that the migration would leave less than the disk reserve free.
     LowSpace(String),
@@ -149,16 +158,19 @@ pub(crate) enum StartWarning {
 /// What a dry run cannot tell.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unchecked {
-    /// Only a start may roll back the transaction of a killed program.
+    /// The data was not read: SQLite must first roll back the transaction of a killed program, and only a
+    /// start may do that.
     HotJournal,
-    /// A read has failed beside a running node, which proves nothing.
+    /// A read has failed while a node was running. The node's writes may be the cause, so the failure
+    /// does not prove corruption.
     BeingWritten,
     /// The checks that need a stopped node.
     InUse,
 }
 
 impl StartPlan {
-    /// Adds a problem, unless the node that runs beside the `caller` may have caused it.
+    /// Adds `error` to the plan. If a node is running and its writes may have caused the error, only
+    /// notes that a part of the data was not checked.
     pub(crate) fn refuse(&mut self, error: StartProblem, caller: PlanCaller) {
         if caller == PlanCaller::DryRunWhileRunning && error.may_come_from_a_writer() {
             self.note(Unchecked::BeingWritten);
@@ -180,7 +192,8 @@ impl StartPlan {
         &self.steps[..end.unwrap_or(self.steps.len())]
     }
 
-    /// Whether a legacy file is renamed or removed before the step that checks the data.
+    /// Whether the plan renames a legacy file or removes an empty SQLite database. Those steps come
+    /// before the step that checks the data, so the caller makes a dry run first.
     pub(crate) fn tidies_legacy_files(&self, dir: &DataDir) -> bool {
         self.steps.iter().any(|step| match step {
             StartStep::RenameLegacyFile { .. } => true,
@@ -197,7 +210,8 @@ impl StartPlan {
 }
 
 impl RedbToConvert {
-    /// The source in `dir` from which a node serves. Its keys are not counted.
+    /// Describes the redb source in `dir` from which a node serves during a live migration. `keys` is
+    /// left at 0.
     pub(crate) fn served(dir: &DataDir, commit: CommitChoice) -> Self {
         Self {
             path: dir.redb(),

@@ -25,7 +25,7 @@ pub(crate) enum PlanCaller {
     Start,
     /// A dry run, or a start that fails anyway. No other process uses the directory.
     DryRun,
-    /// The same while a node runs there. Its files may change while they are read.
+    /// A dry run while a node runs in the directory. Its files may change while they are read.
     DryRunWhileRunning,
 }
 

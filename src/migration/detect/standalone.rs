@@ -1,5 +1,4 @@
-//! What a start would make of one file, for the tools that read a state machine without starting a
-//! node.
+//! Lets the tools that read a state machine without starting a node treat the file as a start would.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,25 +13,30 @@ use crate::fs::durable;
 use crate::fs::names::{DataDir, is_among};
 use crate::redb::check::CommitChoice;
 
-/// What the Raft log beside a state machine says about it. The default is a file that is read as it is.
+/// Adjustments for reading or copying a state machine. Most come from the Raft log beside it. The default
+/// reads the last commit and changes nothing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SourceOverrides {
+    /// The commit of the state machine to read.
     pub(crate) commit: CommitChoice,
+    /// The commit of the Raft log to read.
     pub(crate) log_commit: CommitChoice,
-    /// See [`stale_ttls`](super::raft_log::stale_ttls).
+    /// The keys whose TTL a copy omits: see [`stale_ttls`](super::raft_log::stale_ttls).
     pub(crate) stale_ttls: Vec<String>,
     /// What is wrong with the order of the log, and the log's path.
     pub(crate) invalid_state: Option<(InvalidLogState, PathBuf)>,
-    /// The ids that members have in a copy, by their ids in the source.
+    /// Maps a member's ID in the source to its ID in the copy. Members that are not listed keep their ID.
     pub(crate) renamed_members: BTreeMap<u64, u64>,
 }
 
 impl SourceOverrides {
-    /// Reads a few records of `state` and of its log. Whoever reads `state` next reports any failure.
+    /// Finds the overrides by reading a few records of `state` and of its log. If that fails, returns the
+    /// default: the code that reads `state` next reports the failure.
     pub(crate) fn read(state: &Path) -> Self {
         let dir = DataDir::new(durable::parent(state));
         if is_among(state, &[dir.raft_log(), dir.legacy_sqlite_log()]) {
-            // It is no state machine, and a torn commit must not make it seem corrupt instead.
+            // `state` is a Raft log. Choose a readable commit, so that the caller reports that the file
+            // is no state machine, and does not report a torn commit as corruption.
             return Self::for_commit(
                 StoredLog::peek(state)
                     .map(|it| it.commit())
@@ -49,7 +53,8 @@ impl SourceOverrides {
             overrides.commit = contents.state_commit;
             overrides.log_commit = contents.log_commit();
         }
-        // A backup is older than the log beside it.
+        // The rest applies only to the node's own state machine: a backup is older than the log beside
+        // it.
         if is_among(state, &[dir.redb(), dir.sqlite()]) {
             let invalid_state = contents.log.and_then(|log| log.invalid_state);
             overrides.invalid_state = invalid_state.map(|invalid_state| (invalid_state, log));
@@ -58,7 +63,7 @@ impl SourceOverrides {
         overrides
     }
 
-    /// Reads the given commit, and keeps all TTLs.
+    /// Overrides that only choose the `commit` to read.
     pub(crate) fn for_commit(commit: CommitChoice) -> Self {
         Self {
             commit,
@@ -70,7 +75,7 @@ impl SourceOverrides {
 /// The id of the node whose data is in `dir`, if a legacy node has run there.
 pub(crate) fn legacy_id(dir: &DataDir) -> Option<u64> {
     let legacy = *legacy_node_ids(&dir.legacy_metadata()).first()?;
-    // The directory may have been given to another node since.
+    // Prefer the ID in the Raft log: the directory may have been given to another node since.
     let log = StoredLog::peek(&dir.raft_log()).ok();
     let recorded = log.and_then(|log| identity_in(&log).ok()?);
     Some(recorded.map_or(legacy, |identity| identity.node_id))

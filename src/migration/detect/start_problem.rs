@@ -22,7 +22,8 @@ use crate::rows::read_error::SourceError;
 pub(crate) enum StartProblem {
     /// A file is unreadable or corrupt, or a step has failed or would fail.
     Failed(MigrationError),
-    /// The same for a part of the Raft log that a later module reads. The text has its advice.
+    /// The Raft log's write-ahead log or its identity record cannot be read. `text` describes the
+    /// failure.
     LogFailed { exit: Exit, text: String },
     /// This user may not write to these files of the node, or to their directory.
     Unwritable {
@@ -32,13 +33,14 @@ pub(crate) enum StartProblem {
     },
 
     // Which files hold the data.
-    /// A row of the decision table.
+    /// The decision table refuses these files.
     Files(StartRefusal, Box<Inventory>),
-    /// The same for SQLite in `state-machine.redb`. These files have the names that it should get.
+    /// `state-machine.redb` holds a SQLite database that cannot be renamed to `state-machine.db`. The
+    /// paths are the files that are in the way.
     MisnamedDatabase(StartRefusal, Vec<PathBuf>),
-    /// A legacy setting puts a file outside the data directory.
+    /// A legacy setting puts a file outside the data directory, or gives it another name.
     FileElsewhere(NamedFile),
-    /// A legacy node has run here, and this one of its two files is missing.
+    /// A legacy node has run here, and this file, its state machine or its Raft log, is missing.
     LegacyFileMissing(PathBuf),
     /// A legacy node has run here, and both of its files are missing.
     LegacyFilesMissing { state: PathBuf },
@@ -48,23 +50,24 @@ pub(crate) enum StartProblem {
         prior_data: PriorData,
         host: Box<HostEvidence>,
     },
-    /// The data is not what the node's record describes.
+    /// The data is not what the node's cluster record describes.
     ForeignData(Box<ForeignData>),
     /// The state machine is missing, and its log does not begin with the first entry.
     StateMissing { state: PathBuf, purged: LogId },
-    /// The log with the writes of an unfinished live migration is missing beside this file.
+    /// The Raft log with the writes of an unfinished live migration is missing beside this state machine.
     LiveLogMissing { state: PathBuf },
-    /// A legacy log has replaced that log.
+    /// A legacy log has replaced the Raft log with the writes of an unfinished live migration.
     LiveLogReplaced,
 
     // Whether the log belongs to the state machine.
-    /// The two do not fit.
+    /// The Raft log and the state machine do not fit each other.
     LogMismatch(LogMismatch, NodeFiles),
     /// The last commit of this file is torn or corrupt, and the commit before it may lack a write.
     LastCommitNeeded(PathBuf),
     /// A member has lost its log, and with it its votes.
     LogMissing { members: Vec<u64>, files: NodeFiles },
-    /// The legacy release has lost writes or the vote of a member. Peers are to reach it at `peer`.
+    /// The legacy release has lost writes or the vote of this node, and the cluster has other members.
+    /// `peer` is this node's peer address, for the advice.
     LostWrites {
         invalid_state: InvalidLogState,
         peer: Option<String>,
@@ -78,11 +81,12 @@ pub(crate) enum StartProblem {
         cluster_id: String,
         log: PathBuf,
     },
-    /// The legacy node had the id `own`. The configured one comes from `origin`.
+    /// The legacy node had the ID `own`, which is not the configured ID. `origin` says where the
+    /// configured ID was set.
     OtherLegacyId { own: u64, origin: String },
     /// The stored members do not include the configured id.
     NoMember { members: Vec<u64>, log: PathBuf },
-    /// The same, although the legacy node had that id.
+    /// The stored members do not include the configured ID, although the legacy node ran with that ID.
     Removed { members: Vec<u64> },
     /// A cluster is to be formed, and its members do not include this node.
     NotInitial,
@@ -94,14 +98,15 @@ pub(crate) enum StartProblem {
     NoPeerAddresses(Box<PeerAdvice>),
 }
 
-/// A data directory that contradicts the node's record.
+/// A data directory that contradicts the node's cluster record.
 #[derive(Debug)]
 pub(crate) struct ForeignData {
     pub(crate) record: ClusterRecord,
-    /// The cluster in the directory.
+    /// The ID of the cluster whose data is in the directory, if the data names one.
     pub(crate) found: Option<String>,
-    /// Whether no node has had a cluster in the directory.
+    /// Whether the directory's data has never been part of a cluster.
     pub(crate) is_new: bool,
+    /// The mount point of the recorded disk, if that disk is not mounted.
     pub(crate) missing_mount: Option<PathBuf>,
 }
 
@@ -127,7 +132,7 @@ pub(crate) enum LogMismatch {
     OtherCluster { found: String, recorded: String },
 }
 
-/// The two files of a node, for the commands in a message.
+/// The state machine and the Raft log of a node, for the commands in a message.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeFiles {
     /// The backend of `state`, which a migration may yet change.
@@ -139,19 +144,23 @@ pub(crate) struct NodeFiles {
 /// The addresses with which the members could reach each other.
 #[derive(Debug)]
 pub(crate) struct PeerAdvice {
-    /// The stored text for this node.
+    /// This node's address in the stored membership, which is free text.
     pub(crate) stored: String,
-    /// The peer address for this node.
+    /// The suggested peer address of this node.
     pub(crate) own: String,
+    /// The suggested `cluster.peer_listen` of this node.
     pub(crate) listen: SocketAddr,
     pub(crate) members: BTreeMap<u64, SuggestedAddresses>,
+    /// Whether `listen` is not a loopback address, and the connections between peers are not protected
+    /// yet.
     pub(crate) needs_secret: bool,
     /// Whether `cluster.initial_members` lists other nodes, but not this one.
     pub(crate) is_left_out: bool,
-    /// The configuration file; `None` if the settings are variables.
+    /// The configuration file; `None` if the settings come from environment variables.
     pub(crate) file: Option<PathBuf>,
 }
 
+/// The suggested entry of one member in `cluster.initial_members`.
 #[derive(Debug)]
 pub(crate) struct SuggestedAddresses {
     pub(crate) peer: String,

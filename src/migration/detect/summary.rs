@@ -1,4 +1,5 @@
-//! What a data directory holds, for a plan that an operator reads. Its node may be running.
+//! Summarizes what a data directory holds, for the plans that an operator reads. The directory's node may
+//! be running.
 
 use std::path::PathBuf;
 
@@ -16,7 +17,8 @@ use crate::os::exit::Exit;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 
-/// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
+/// How often the summary is read before an error is returned. A running node may overwrite a page while
+/// it is read, and the next attempt then begins at the node's new commit.
 const ATTEMPTS: usize = 5;
 
 /// The node and the cluster that the Raft log in `dir` belongs to. After a restore or `new-cluster`, the
@@ -32,10 +34,10 @@ pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
 pub(crate) struct DataSummary {
     pub(crate) state: PathBuf,
     pub(crate) log: PathBuf,
-    /// By the content of `state`, whatever its name.
+    /// The backend according to the content of `state`, whatever the file's name.
     pub(crate) backend: FileKind,
     pub(crate) keys: u64,
-    /// The lengths of both files.
+    /// The sum of the lengths of `state` and `log`.
     pub(crate) bytes: u64,
     pub(crate) applied: Option<LogId>,
     pub(crate) cluster_id: Option<String>,
@@ -76,7 +78,7 @@ impl DataSummary {
         }))
     }
 
-    /// `None` if `id` is no member.
+    /// Whether the member `id` is a voter. `None` if `id` is not a member.
     pub(crate) fn is_voter(&self, id: u64) -> Option<bool> {
         self.membership.nodes.get(&id)?;
         Some(
@@ -87,8 +89,8 @@ impl DataSummary {
         )
     }
 
-    /// The free bytes that a copy in SQLite needs. Reads all rows. If a writer disturbs that, the
-    /// result is an estimate: the length of the state machine.
+    /// The free bytes that a copy in SQLite needs. Reads all rows. If that fails, as it may while a node
+    /// writes, the result is estimated from the length of the state machine.
     pub(crate) fn bytes_for_copy(&self) -> u64 {
         let planned = PlannedWrites {
             target: &self.state,
@@ -113,8 +115,8 @@ impl DataSummary {
         measured.unwrap_or_else(|| self.state_length())
     }
 
-    /// Verifies all checksums of a redb state machine. A write meanwhile can look like corruption, so a
-    /// failure counts only if the file has not changed.
+    /// Verifies all checksums of a redb state machine, and returns the corruption that it finds. A
+    /// concurrent write can look like corruption, so a failure counts only if the file has not changed.
     pub(crate) fn corruption(&self) -> Option<MigrationError> {
         if self.backend != FileKind::Redb {
             return None;
@@ -126,7 +128,8 @@ impl DataSummary {
         };
         let check = || self.open()?.check_integrity(FileRole::StateMachine).err();
         let before = modified();
-        // Times of files are coarse, so a short check can miss a write. It is repeated.
+        // Modification times are coarse, and may not show a write during a short check. So a failed check
+        // is repeated.
         let error = check().and_then(|_| check())?;
         (error.exit() == Exit::Data && modified() == before).then(|| error.into())
     }

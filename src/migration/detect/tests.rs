@@ -188,8 +188,8 @@ fn data_of_another_node_is_refused_with_both_ids() {
     );
 }
 
-/// openraft refused the first of these with words of its own, as if it were a bug of the
-/// node; six voters were formed.
+/// Without this check, openraft refuses a node that is not among the members with a message that reads
+/// like a bug of the node, and accepts six voters.
 #[test]
 fn a_cluster_is_formed_by_its_members_and_by_five_at_most() {
     let check = |ids: std::ops::RangeInclusive<u64>, id| {
@@ -209,8 +209,8 @@ fn a_cluster_is_formed_by_its_members_and_by_five_at_most() {
     }
 }
 
-/// A backup whose last entry stands at the same place in another cluster's log was taken for the
-/// state machine of that log.
+/// A backup's last entry can have the same log ID as an entry in another cluster's log. The backup must
+/// not be taken for the state machine of that log.
 #[test]
 fn a_state_machine_of_another_cluster_than_the_log_is_refused_unless_a_new_one_begins_with_it() {
     let identity = |since| NodeIdentity {

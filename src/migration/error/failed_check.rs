@@ -41,7 +41,7 @@ pub enum Problem {
     Space {
         /// The directory.
         dir: PathBuf,
-        /// Bytes needed, the reserve included.
+        /// Bytes needed, including those that must stay free after the migration.
         needed: u64,
         /// Bytes free on the disk, or left of the quota.
         found: u64,

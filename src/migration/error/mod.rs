@@ -1,5 +1,9 @@
-//! Why a migration failed or was stopped.
-//! It uses `detect::decide`, and no step.
+//! Why a migration failed or was stopped. [`MigrationError`] wraps the errors of all steps, and maps each
+//! to an exit code.
+//!
+//! - `failed_check` lists the problems that the checks before a conversion find.
+//! - `step` has the errors of the backup, of taking over the Raft log, and of the rollback to the legacy
+//!   release.
 
 pub(crate) mod failed_check;
 pub(crate) mod step;
@@ -52,8 +56,8 @@ pub enum MigrationError {
     /// The node refuses to start: an operator must decide what to do with the files on disk.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// The preflight found problems. It measures the rows after the source is checked and sorted,
-    /// so the migration may have been running for a while.
+    /// The checks before the copy found problems. They measure the rows after the source is verified and
+    /// sorted, so the migration may have been running for a while.
     #[error("the migration cannot be done, and no data was changed: {0}")]
     Preflight(Problems),
     /// A SQLite companion file appeared beside the target while the copy was made.
@@ -121,7 +125,7 @@ impl From<TemporaryError> for MigrationError {
         match error {
             TemporaryError::Failed(error) => error.into(),
             TemporaryError::InUse(path) => Self::Source(match durable::require_file(&path) {
-                // A link, which only a person can have put there.
+                // The temporary name is a link, which only a person can have put there.
                 Err(source) if source.kind() == std::io::ErrorKind::PermissionDenied => {
                     SourceError::Read { path, source }
                 }
@@ -179,7 +183,7 @@ impl MigrationError {
         }
     }
 
-    /// Whether the log is that of a member which the legacy release has set back.
+    /// Whether the error says that the legacy release has left a member's Raft log out of order.
     pub(crate) fn has_lost_writes(&self) -> bool {
         matches!(self, Self::RaftLog(RaftLogError::LostWrites { .. }))
     }

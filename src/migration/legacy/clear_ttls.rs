@@ -1,6 +1,8 @@
-//! Makes keys permanent that the legacy program has written in Aspen's database.
+//! Removes the TTLs of keys that the legacy program has overwritten in Aspen's database, so that those
+//! keys become permanent. `detect::raft_log::stale_ttls` finds the keys.
 //!
-//! The database's checksum is from before that program's writes, and so is not compared with the rows.
+//! The row checksum is not updated. It dates from before the legacy program's writes, and so is not
+//! compared with the rows.
 
 use std::path::Path;
 
@@ -8,7 +10,7 @@ use crate::migration::MigrationError;
 use crate::sqlite::expiry::ExpiryTable;
 use crate::sqlite::{self, Access, OpenError};
 
-/// Removes the ttls of `keys` from `database`, in one durable transaction.
+/// Removes the TTLs of `keys` from `database`, in one durable transaction.
 pub(in crate::migration) fn clear(database: &Path, keys: &[String]) -> Result<(), MigrationError> {
     let mut connection = sqlite::open(database, Access::Write)?;
     let mut remove = || {

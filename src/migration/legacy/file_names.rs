@@ -30,9 +30,10 @@ pub(in crate::migration) fn rename(
     Ok(())
 }
 
-/// Makes `database` one file: it could not be renamed atomically together with its write-ahead log.
+/// Checkpoints the write-ahead log into `database`, so that only one file is left. Two files could not be
+/// renamed atomically.
 fn absorb_wal(database: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
-    // Fails if another program has it open.
+    // This fails if another program has the database open.
     drop(Source::open(database, Arc::default())?);
     break_database_hard_links(database, control)?;
     let failed = OpenError::sqlite(database);

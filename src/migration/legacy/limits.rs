@@ -1,7 +1,7 @@
-//! The limits of the legacy release that data meets, or may meet, once it has gone back there.
+//! The limits of the legacy release that the data exceeds, or may come to exceed, after a rollback.
 //!
-//! None of them stops a rollback: the operator weighs them. [`limits`] finds them, and `Display`
-//! words them for every command.
+//! None of them prevents a rollback: the operator weighs them. [`limits`] finds them, and `Display` gives
+//! every command the same text for them.
 
 use std::fmt;
 
@@ -16,14 +16,14 @@ const MAX_MESSAGE_BYTES: u64 = 10 << 20;
 /// The longest value in SQLite. A snapshot is one value.
 const MAX_SQLITE_VALUE_BYTES: u64 = 1_000_000_000;
 
-/// What decides which limits matter.
+/// The figures of the data that decide which limits matter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DataShape {
     /// The length of a legacy snapshot: all rows as JSON.
     pub(crate) snapshot_bytes: u64,
-    /// Voters and learners.
+    /// The number of voters and learners.
     pub(crate) members: usize,
-    /// The pairs of the largest `SetMulti` that the Raft log still holds.
+    /// The number of pairs in the largest `SetMulti` that the Raft log still holds.
     pub(crate) most_pairs: usize,
 }
 
@@ -41,7 +41,7 @@ pub(crate) enum LegacyLimit {
     ValueSize { snapshot_bytes: u64 },
 }
 
-/// The limits that such data meets or may meet on the legacy `backend`.
+/// The limits that `data` exceeds, or may come to exceed, on the legacy `backend`.
 pub(crate) fn limits(backend: FileKind, data: DataShape) -> Vec<LegacyLimit> {
     let DataShape {
         snapshot_bytes,

@@ -14,23 +14,24 @@ use crate::redb::build::raft_log::{self, LogContents};
 use crate::redb::read::EntryScan;
 use crate::rows::sink::StopScan;
 
-/// Entries between two checks of the stop flag, and two progress reports.
+/// After this many entries, the stop flag is checked and progress is reported.
 const ENTRIES_PER_REPORT: u64 = 1_000;
 
-/// The end of a log, or all of it.
+/// The part of a legacy log that is taken over: its last entries, or all of them.
 pub(super) struct LogTail {
-    /// The index of its first entry; 0 if no entry is left out.
+    /// The index of the first entry to take over; 0 if no entry is left out.
     pub(super) first: u64,
-    /// What the new log must hold.
+    /// The metadata records that the new log must hold, and the digest of its entries.
     pub(super) contents: LogContents,
-    /// The size of its entries.
+    /// The size of the entries to take over.
     pub(super) bytes: u64,
-    /// The position to which its entries are raised, if they are out of order.
+    /// For a log that is out of order, the last applied log ID. An entry from an earlier leader gets the
+    /// leader of this ID: see [`raised`].
     floor: Option<LogId>,
 }
 
-/// Reads and checks the metadata, and the last entries that hold at least `keep` bytes. Those
-/// after the index `counted` come on top.
+/// Reads and checks the log's metadata and its tail. The tail has all entries after the index `counted`,
+/// and enough entries up to that index to make at least `keep` bytes. Earlier entries count as purged.
 pub(super) fn read(
     source: &Source,
     keep: u64,
@@ -54,8 +55,9 @@ pub(super) fn read(
     unread.read_entries(source, total, control)
 }
 
-/// Reads the entries after `applied`, for a log that is in order: it begins there, its entries are
-/// raised to that position, and the only member has voted for itself in a term above all others.
+/// Reads a log that is out of order, and describes a new log that is in order. The new log begins after
+/// `applied`, and none of its entries has an earlier leader than `applied`. Its vote is that of the only
+/// `member` for itself, in the term after `highest_term`.
 pub(super) fn read_in_order(
     source: &Source,
     applied: LogId,
@@ -81,7 +83,7 @@ pub(super) fn read_in_order(
 }
 
 impl LogTail {
-    /// The entries after the index `last` are yet to be counted.
+    /// A tail that begins after the index `last`. Its entries are yet to be read and counted.
     fn unread(last: Option<u64>, records: BTreeMap<String, Vec<u8>>, floor: Option<LogId>) -> Self {
         Self {
             first: last.map_or(0, |last| last.saturating_add(1)),
@@ -142,7 +144,8 @@ impl LogTail {
     }
 }
 
-/// The entry in `bytes`, with the leader of `floor` if its own is an earlier one.
+/// Encodes the entry in `bytes` again. If its leader (term and node ID) is earlier than the leader of
+/// `floor`, the entry gets the leader of `floor`.
 fn raised(
     source: &Source,
     index: u64,
@@ -154,7 +157,9 @@ fn raised(
     Ok(entry.encode().map_err(corrupt_record(source))?)
 }
 
-/// The entry before the last `keep` bytes up to `counted`, and how many entries follow it.
+/// Finds where to cut the log, so that `keep` bytes of the entries up to the index `counted` remain.
+/// Returns the last entry that is left out, and the number of entries after it. `None` if all entries
+/// remain.
 fn last_left_out(
     source: &Source,
     keep: u64,
@@ -175,7 +180,7 @@ fn last_left_out(
         if index <= counted {
             bytes += entry.len() as u64;
         }
-        // The scan that follows reports the stop.
+        // A stop request only ends this scan. The caller's next scan returns it as an error.
         report_or_stop(Phase::LogRead, kept, total, control).map_err(|_| StopScan)
     })?;
     Ok(found.transpose()?.map(|cut| (cut, kept)))

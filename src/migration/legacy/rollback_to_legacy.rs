@@ -1,8 +1,8 @@
 //! Rollback to the legacy release: makes a state machine and a Raft log that the legacy release can
 //! open. They include every write since the migration.
 //!
-//! - [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
-//!   the state machine lacks. Those writes would be lost. `inspect` does that, and also finds the
+//! - [`CheckedLog::beside`] reads the vote from the node's own log, and fails if the log holds writes
+//!   that the state machine lacks, because those would be lost. `inspect` calls it, and also finds the
 //!   limits of the legacy release that matter for this data.
 //! - [`convert`](crate::migration::convert::convert) makes the state machine in SQLite or in
 //!   redb's format v2, under a temporary name, and reads it back.
@@ -38,7 +38,7 @@ use crate::rows::sink::StopScan;
 #[derive(Debug, Default)]
 pub(crate) struct CheckedLog {
     vote: Option<Vote>,
-    /// The pairs of its largest `SetMulti`.
+    /// The number of pairs in the log's largest `SetMulti`.
     most_pairs: usize,
 }
 
@@ -89,7 +89,7 @@ impl CheckedLog {
         if !durable::exists(&own) && durable::exists(&names::raft_log_wal(&own)) {
             return Err(ForLegacyError::Missing(own).into());
         }
-        // A database that a legacy node has left has its log under another name.
+        // Check both names: if a legacy node on SQLite has left the database, its log is `raft-log.db`.
         let mut votes = Vec::new();
         let mut most_pairs = 0;
         for log in BTreeSet::from([own, log_of(source)]) {
@@ -188,12 +188,8 @@ pub(crate) fn log_of(target: &Path) -> PathBuf {
     })
 }
 
-/// Fails if a Raft log, or a part of one, exists beside `target`, for any backend. The error has
-/// its own message, because the usual "target exists" could make an operator remove the log and
-/// lose writes.
-///
-/// # Errors
-/// When the Raft log or its write-ahead log exists beside `target`.
+/// Fails if a Raft log or its write-ahead log exists beside `target`, for any backend. The error has its
+/// own message, because the usual "target exists" could make an operator remove the log and lose writes.
 pub(crate) fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
     let parts = [
         names::RAFT_LOG,

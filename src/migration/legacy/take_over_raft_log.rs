@@ -1,6 +1,6 @@
-//! Taking over a legacy Raft log: a file of redb's format v2 becomes one of v3
-//! that holds its last entries, byte for byte, and its metadata. A legacy node never purges its log,
-//! and this node would at once: so the older entries count as purged, and only the backup has them.
+//! Takes over a legacy Raft log: replaces the file in redb's format v2 by a file in format v3 that holds
+//! the log's metadata and its last entries, byte for byte. A legacy node never purges its log, but this
+//! node would purge it at once. So the older entries count as purged, and only the backup has them.
 //!
 //! - `examine`: lock the log and open it read-only; verify its own
 //!   checksums; read the last entries and all metadata. Writes nothing. It runs before the
@@ -23,9 +23,10 @@
 //! Entries are left out only if the state machine's last applied entry is among those that stay.
 //! Otherwise the whole log is taken over.
 //!
-//! The exception is a log that is out of order (see `detect::raft_log::stored_log`). On a node that is alone, the new
-//! log begins after the last applied entry, with terms and a vote that fit that entry. The state
-//! machine stays as it is, so the rename of the log is the only step of this repair.
+//! The exception to these rules is a log that is out of order (see `detect::raft_log::stored_log`). On a
+//! node that is alone, the new log begins after the last applied entry, with terms and a vote that fit
+//! that entry. The state machine stays as it is, so the rename of the log is the only step of this
+//! repair.
 //!
 //! The table of snapshots is not copied: it holds derived data, which is wrong in every legacy
 //! file.
@@ -65,12 +66,13 @@ pub(crate) struct LegacyLog {
     original: Arc<SourceFile>,
     backup: BackupKind,
     tail: LogTail,
+    /// How long it took to open and check the log, for the report of the total time.
     examination_time: Duration,
 }
 
-/// Examines `log`, which is now at `path`, and is to be backed up as `backup` says. The entries
-/// that its state machine lacks are to be taken over, and `keep` bytes before them: see
-/// [`applied_bytes`].
+/// Opens and checks `log`, whose current path is `path`, and chooses the entries to take over: those that
+/// the state machine has not applied, and `keep` bytes of applied entries before them (see
+/// [`applied_bytes`]). `backup` says how the log will be backed up.
 ///
 /// # Errors
 /// When the file is in use, corrupt or not a Raft log, or `control` says to stop.
@@ -92,8 +94,9 @@ pub(crate) fn check(
     fitted.map_err(|error| error.normalize(path, 0))
 }
 
-/// [`LegacyLog::needed_bytes`] for a log that its node still has open. If that node disturbs the reading,
-/// the length of the file stands in for the entries.
+/// Like [`LegacyLog::needed_bytes`], for a log that a running node still has open. If the entries cannot
+/// be read because that node writes, their size is estimated as the smaller of `keep` and the file's
+/// length.
 pub(crate) fn needed_bytes_while_in_use(
     log: &LogToTakeOver,
     backup: BackupKind,
@@ -153,8 +156,8 @@ fn examine_end(
     })
 }
 
-/// Applied entries are kept for other members. A node that has none takes only a short tail, unless
-/// the caller asks for the whole log.
+/// How many bytes of applied entries to take over. They are kept so that other members can catch up. So a
+/// single node keeps only a short tail, unless `keep` is `u64::MAX`, which asks for the whole log.
 fn applied_bytes(keep: u64, state: &Metadata) -> u64 {
     let is_alone = state
         .membership
@@ -192,8 +195,9 @@ impl LegacyLog {
         needed_bytes(&self.source, self.backup, entries, self.tail.bytes)
     }
 
-    /// Chooses the entries that `state` needs: all, unless the last ones reach back to it. Fails if
-    /// the log is out of order, and has other members.
+    /// Adjusts the chosen entries to the state machine's metadata `state`. If the tail does not include
+    /// the last applied entry, the whole log is taken instead. A log that is out of order is put in order
+    /// on a single node, and is refused if the cluster has other members.
     fn fitted_to(
         mut self,
         state: &Metadata,
@@ -211,7 +215,8 @@ impl LegacyLog {
         let member = invalid_state
             .alone
             .ok_or_else(|| invalid_state.refusal(self.path()))?;
-        // If entries are missing before the log, the start must still see that.
+        // Entries that were never applied have been purged. Putting the log in order would hide that gap
+        // from the start's checks, so leave the log's positions as they are.
         if stored
             .purged
             .is_some_and(|it| it.index > invalid_state.applied.index)

@@ -1,5 +1,5 @@
-//! The backups in a data directory that a repair can use: the source of a migration, and a SQLite
-//! database from before it got page checksums.
+//! Finds the backups in a data directory that a repair can use. There are two kinds: the backup of a
+//! migration's source, and the old SQLite database that was kept when page checksums were added.
 
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -18,12 +18,12 @@ use crate::sqlite::vfs::page_checksum;
 /// A backup in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LocalBackup {
-    /// The index of its last entry.
+    /// The index of the last Raft entry that the backup has applied.
     pub(crate) applied: u64,
     pub(crate) path: PathBuf,
 }
 
-/// The backup in `dir` that has the most entries.
+/// The backup in `dir` with the highest applied index.
 pub(crate) fn newest(dir: &DataDir) -> Option<LocalBackup> {
     let of_migration = history::last_backup(dir);
     let of_migration = of_migration.map(|(applied, path)| LocalBackup { applied, path });
@@ -32,7 +32,8 @@ pub(crate) fn newest(dir: &DataDir) -> Option<LocalBackup> {
 
 fn newest_database(dir: &DataDir) -> Option<LocalBackup> {
     let (_, path) = list(&dir.sqlite()).ok()?.into_iter().next()?;
-    // Closing a second name of the database would drop the locks that this process has on it.
+    // Do not open a hard link to the live database: closing it would drop the POSIX locks that this
+    // process holds on the database.
     let inode = |path: &Path| durable::metadata(path).ok().map(|it| it.ino());
     if inode(&path) == inode(&dir.sqlite()) {
         return None;
@@ -42,9 +43,12 @@ fn newest_database(dir: &DataDir) -> Option<LocalBackup> {
     Some(LocalBackup { applied, path })
 }
 
-/// Ends an exchange that was to add page checksums, however far it has come. If the former database is at
-/// [`DataDir::exchange_path`], it becomes a backup, whose name is returned. Anything else there is a copy,
-/// and is removed. `is_exchanged` says whether the state machine has page checksums.
+/// Cleans up after an attempt to add page checksums, however far the attempt came. It copies the database
+/// to [`DataDir::exchange_path`], and then exchanges the names of the two files. `is_exchanged` says
+/// whether the state machine has page checksums.
+///
+/// If the old database is at that path, it is renamed to a backup, and the backup's path is returned. Any
+/// other file there is an unused copy, and is removed.
 pub(crate) fn keep_former_database(
     dir: &DataDir,
     is_exchanged: bool,

@@ -1,6 +1,13 @@
-//! The source's backup: bit-identical, durable, one for each source.
-//! `retention` removes old ones, and `local` finds the one that a repair would use.
-//! It uses `error`, `progress` and `source_file`.
+//! Makes and finds the backup of a file that is about to be migrated.
+//!
+//! A backup lies beside its source, under the source's name with a time stamp. It is a reflink, a hard
+//! link or a copy, as `migration.backup` and the file system allow.
+//!
+//! - `retention` removes old backups.
+//! - `local` finds the backup that a repair would use.
+//!
+//! A backup has the same bytes as its source, and is durable before it is used. An identical backup that
+//! exists already is reused, so repeated attempts leave one backup for each source.
 
 pub(crate) mod local;
 pub(crate) mod retention;
@@ -29,17 +36,19 @@ use crate::os::{seccomp, throttle};
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 
-/// The guide's `date +%Y%m%d-%H%M%S`, in UTC.
+/// The time stamp in a backup's name, in UTC. It has the format of the `date +%Y%m%d-%H%M%S` with which
+/// the operators' migration guide names a manual backup.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
 
 /// A backup under its final name.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    /// Where it is.
+    /// The backup's path.
     pub path: PathBuf,
     /// Whether this run made it; if not, this run found an earlier backup.
     pub new: bool,
+    /// The open backup, by which it is told from another file that takes its name.
     handle: Arc<ExaminedFile>,
 }
 
@@ -50,7 +59,8 @@ impl Backup {
         self.handle.is_at(&self.path).unwrap_or(false)
     }
 
-    /// Fails unless it [is present](Self::is_present), with the disk's error if that cannot be found out.
+    /// Fails unless the backup [is present](Self::is_present). If the disk fails during that check,
+    /// returns the disk's error.
     pub(crate) fn require_present(&self) -> Result<(), MigrationError> {
         let is_present = self.handle.is_at(&self.path);
         if !is_present.map_err(SourceError::read(&self.path))? {
@@ -59,7 +69,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Its path, if that still names the backup.
+    /// The backup's path, if that path still names the backup.
     pub(crate) fn path_if_present(&self) -> Option<&Path> {
         self.is_present().then_some(&self.path)
     }
@@ -71,10 +81,7 @@ impl Backup {
         original.is_at_its_path().unwrap_or(false) && (is_link || original.check_content().is_ok())
     }
 
-    /// Removes it, if it is still there.
-    ///
-    /// # Errors
-    /// When it cannot be removed.
+    /// Removes the backup, if its path still names it.
     pub(crate) fn discard(&self) -> Result<(), DurableError> {
         if self.is_present() {
             durable::remove(&self.path)?;
@@ -127,9 +134,6 @@ fn stamp_of(source: &Path, candidate: &Path) -> Option<OffsetDateTime> {
 }
 
 /// All files that are named like a backup of `source`, with their time stamps, newest first.
-///
-/// # Errors
-/// When the directory cannot be read.
 pub(crate) fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
     let dir = durable::parent(source);
     let read_error = |error| BackupError::Read {

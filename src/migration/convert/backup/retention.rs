@@ -8,8 +8,9 @@ use super::{identify_redb, list};
 use crate::fs::durable;
 use crate::migration::error::step::BackupError;
 
-/// A backup is kept at least this long after the time stamp in its name. The guide advises 7 days.
-/// One day is added because stamps are read as UTC, and those of manual backups are in local time.
+/// A backup is kept at least this long after the time stamp in its name. The operators' migration guide
+/// advises 7 days. One day is added because time stamps are read as UTC, while manual backups are named
+/// in local time.
 pub(crate) const KEEP_AT_LEAST: Duration = Duration::days(8);
 
 /// Removes all but the `keep` newest backups of `source`, and calls `on_removed` after each

@@ -7,7 +7,7 @@ use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
 
 /// Bytes of a page of the copy.
 const PAGE: u64 = PAGE_BYTES as u64;
-/// The part of it that SQLite fills.
+/// The bytes of a page that SQLite can fill: all but the reserved ones.
 const USABLE: u64 = PAGE - RESERVED_BYTES as u64;
 /// SQLite keeps the first bytes of a row or an index entry in the B-tree page, and the rest in
 /// overflow pages. The next three constants limit the bytes in the B-tree page: the maximum for a
@@ -21,14 +21,15 @@ const MIN_LOCAL_BYTES: u64 = (USABLE - 12) * 32 / 255 - 23;
 #[derive(Debug, Default)]
 pub(super) struct CopySize {
     pub(super) rows: u64,
-    /// Bytes of all pages in redb, and what is left in its last leaf.
+    /// Bytes of all pages in redb.
     redb_bytes: u64,
+    /// Free bytes in redb's last leaf page.
     left_in_leaf: u64,
-    /// The table's leaf pages, and all overflow pages.
+    /// The number of SQLite pages: the table's leaf pages, and all overflow pages.
     pages: u64,
-    /// Bytes used in the table's last leaf page.
+    /// Bytes used in the last leaf page of SQLite's table.
     used_in_page: u64,
-    /// Bytes of the index entries, without their overflow pages.
+    /// Bytes of SQLite's index entries, without their overflow pages.
     index_bytes: u64,
 }
 
@@ -62,7 +63,8 @@ impl CopySize {
     /// redb fills each leaf of format v3 when rows come in key order. The file doubles in length, but
     /// its unused part takes no space.
     fn add_to_redb(&mut self, key_bytes: u64, row_bytes: u64) {
-        /// A leaf's header, a row's two offsets, and a branch's bytes for a child beside its key.
+        /// In bytes: the header of a leaf page, the two offsets of a row, and what a branch page stores
+        /// for each child in addition to the child's key.
         const OVERHEAD: (u64, u64, u64) = (4, 8, 28);
         let cell = row_bytes + OVERHEAD.1;
         if cell > self.left_in_leaf {

@@ -25,7 +25,7 @@ fn to_sqlite(target: &Path, extra_bytes: u64) -> PlannedWrites<'_> {
     }
 }
 
-/// Bytes that SQLite makes of so many rows, written in key order as a copy is.
+/// The size of a SQLite file with this many rows, written in key order as a copy is.
 fn written(rows: u64, key: usize, value: usize) -> u64 {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("copy.db");
@@ -95,7 +95,7 @@ fn remembered_idempotent_writes_count_for_what_they_take() {
     assert!((least..10 * least).contains(&theirs), "{theirs} of {least}");
 }
 
-/// SQLite would refuse it in the middle of the copy.
+/// SQLite would otherwise refuse the row in the middle of the copy.
 #[test]
 fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
     let dir = tempfile::tempdir().unwrap();
@@ -103,7 +103,7 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
     std::fs::write(&redb, vec![1; 1 << 20]).unwrap();
     let planned = to_sqlite(&target, 0);
     let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
-    // Nobody writes to it, so that it takes no memory.
+    // The zeroed string is never written to, so it takes no memory.
     let huge = String::from_utf8(vec![0; most]).unwrap();
     let found = dry_run_with_warning(&redb, planned, |take| {
         take("", &huge);
@@ -152,7 +152,7 @@ fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
     }
 }
 
-/// They stay on the disk until the copy is complete.
+/// The sorted rows stay on the disk until the copy is complete.
 #[test]
 fn sorted_rows_need_their_space_beside_that_of_the_copy() {
     let dir = tempfile::tempdir().unwrap();
@@ -176,7 +176,7 @@ fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     let planned = to_sqlite(&target, 0);
     let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
-    // Far too many, whatever others remove meanwhile.
+    // Far too many rows for the disk, even if other programs free some space meanwhile.
     let rows = 10_000 + free / value.len() as u64;
     let found = dry_run_with_warning(&redb, planned, |take| {
         (0..rows).for_each(|_| take("key", &value));

@@ -94,10 +94,11 @@ fn stat_error(path: &Path, source: std::io::Error) -> InspectError {
     InspectError::Stat { path, source }
 }
 
-/// Where the state machine of each backend is, if it exists.
+/// The paths at which to look for the state machine of each backend. A legacy node or a killed run may
+/// have left one under an unusual name.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// `None` if its name is taken by the SQLite state machine.
+    /// `None` if `state-machine.redb` holds the SQLite state machine, as a legacy node may have left it.
     pub(crate) redb: Option<PathBuf>,
     pub(crate) sqlite: PathBuf,
 }
@@ -188,8 +189,8 @@ fn inspect_data_files(
     Ok(inventory)
 }
 
-/// The files of `database` in the order for their removal. The database is last: a start refuses a
-/// write-ahead log without a database.
+/// The existing files of `database`, in the order in which to remove them. The database itself is last,
+/// because a start refuses a write-ahead log without its database.
 pub(crate) fn files_of(database: &Path) -> Result<Vec<PathBuf>, InspectError> {
     existing(names::with_companions(database).into_iter().rev())
 }
@@ -215,7 +216,7 @@ fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     }
 }
 
-/// Those of `paths` that exist.
+/// The `paths` that exist.
 fn existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, InspectError> {
     let mut found = Vec::new();
     for path in paths {
@@ -257,8 +258,9 @@ fn is_unused(path: &Path) -> Result<bool, InspectError> {
     Ok(database.meta()?.is_empty() && database.newest_record()?.is_none() && database.rows()? == 0)
 }
 
-/// Whether `path` is what the `sqlite3` shell leaves if it is given a database that does not exist:
-/// no bytes, or no table, and no companion that could hold more.
+/// Whether `path` looks like the file that the `sqlite3` shell leaves when it is given a database that
+/// does not exist: the file is empty or has no table, and its write-ahead log and journal are empty or
+/// missing.
 fn is_blank(path: &Path) -> bool {
     let [wal, _, journal] = names::sqlite_companions(path);
     let has_bytes = |path| durable::metadata(path).is_ok_and(|metadata| metadata.len() > 0);

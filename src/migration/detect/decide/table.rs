@@ -18,7 +18,7 @@ pub enum Decision {
     OpenSqlite,
     /// Copy redb to SQLite, then open that.
     Migrate,
-    /// The copy is there already: retire redb, then open SQLite.
+    /// The SQLite copy is published already: retire the redb file, then open SQLite.
     FinishRetiring,
     /// Open the redb state machine; if it is `hard_linked`, first replace it by a copy.
     OpenRedb {
@@ -92,7 +92,8 @@ pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
     }
 }
 
-/// Whether the record in `sqlite` shows that it was made from `redb` as it is now.
+/// Whether the migration record in `sqlite` shows that the database was made from the current content of
+/// `redb`.
 fn made_from(sqlite: &SqliteFile, redb: &RedbFile) -> bool {
     sqlite
         .record

@@ -24,17 +24,19 @@ use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::telemetry::Chain;
 
-/// What the two files hold, at the commits that redb would recover.
+/// What the state machine and the Raft log hold, at the commits that redb would recover.
 #[derive(Default)]
 pub(crate) struct FileContents {
-    /// Without the ttls; empty if there is no state machine.
+    /// The state machine's metadata without the TTLs; empty if there is no state machine.
     pub(crate) state: Metadata,
+    /// The commit of the state machine that was read: the last one, unless that is torn.
     pub(crate) state_commit: CommitChoice,
-    /// How many keys a state machine in redb has. SQLite would have to count them.
+    /// The number of keys in a redb state machine. 0 for SQLite, which would have to count its rows.
     pub(crate) keys_in_redb: u64,
-    /// Whether the rows were read to explain a key that differs from the log, and are corrupt.
+    /// Whether the rows are known to be corrupt. Either the Raft log records corruption, or a key
+    /// differed from the log and reading all rows then showed corruption.
     pub(crate) has_corrupt_rows: bool,
-    /// See [`stale_ttls`].
+    /// The keys whose TTL must be removed: see [`stale_ttls`].
     pub(crate) stale_ttls: Vec<String>,
     pub(crate) log: Option<LogFacts>,
 }
@@ -42,13 +44,16 @@ pub(crate) struct FileContents {
 /// What a Raft log holds.
 pub(crate) struct LogFacts {
     pub(crate) commit: CommitChoice,
-    /// Whether it has a vote, an entry or a purged position.
+    /// Whether the log has a vote, an entry or a purged position.
     pub(crate) has_history: bool,
-    /// Whether it is in Aspen's format and out of order, as release 0.3.0 may have left it.
+    /// Whether the log's terms are out of order, so that it must be taken over even if it is in Aspen's
+    /// format already. Release 0.3.0 may have left such a log.
     pub(crate) needs_order: bool,
     pub(crate) invalid_state: Option<InvalidLogState>,
-    /// The members, as long as no release of Aspen has recorded its identity in the log.
+    /// The stored membership if Aspen has not yet adopted the log, that is, has not recorded a node
+    /// identity in it. Otherwise `None`.
     pub(crate) unadopted: Option<Membership>,
+    /// The positions and IDs by which the log is compared with the state machine.
     pub(crate) with_state: LogAndState,
 }
 
@@ -90,7 +95,7 @@ impl FileContents {
             && !self.log.as_ref().is_some_and(|log| log.has_history)
     }
 
-    /// The members, as long as no release of Aspen has recorded its identity in the data.
+    /// The stored membership if Aspen has not yet recorded a node identity in the data. Otherwise `None`.
     pub(crate) fn unadopted(&self) -> Option<Membership> {
         match &self.log {
             Some(log) => log.unadopted.clone(),
@@ -103,11 +108,11 @@ impl FileContents {
     }
 }
 
-/// The two files, open and not locked.
+/// The state machine and the Raft log, open for reading and not locked.
 pub(crate) struct ContentsReader {
     state: Option<Source>,
     log: Option<StoredLog>,
-    /// The entries after those of `log`, once they are read.
+    /// The entries that only the log's write-ahead log has. Set by [`Self::read`], if it reads them.
     in_wal: OnceCell<Vec<Entry>>,
 }
 
@@ -121,7 +126,8 @@ impl ContentsReader {
         })
     }
 
-    /// Without `with_wal`, the log seems to end where its write-ahead log begins.
+    /// Reads both files. Unless `with_wal` is set, the entries in the Raft log's write-ahead log are
+    /// ignored, so the log seems to end before them.
     pub(crate) fn read(&self, with_wal: bool) -> Result<FileContents, StartProblem> {
         let mut contents = FileContents::default();
         let mut is_state_empty = true;
@@ -131,7 +137,7 @@ impl ContentsReader {
             if state.identity().kind == FileKind::Redb {
                 contents.keys_in_redb = state.rows()?;
             }
-            // Rows that cannot be counted are not missing.
+            // If the rows cannot be counted, the state machine does not count as empty.
             is_state_empty = contents.state.last_applied.is_none() && matches!(state.rows(), Ok(0));
         }
         let Some(log) = &self.log else {
@@ -200,8 +206,10 @@ impl ContentsReader {
         }
     }
 
-    /// Looks for a recent entry whose write the state machine lacks. If the rows are corrupt, that
-    /// explains it: such a node must start, to be repaired. A corrupt source is never converted.
+    /// Looks for a recently applied entry whose write the state machine lacks, which suggests that the
+    /// two files do not belong together. Corrupt rows also explain such a difference, and then the node
+    /// must start so that it can be repaired. That exception does not apply to a source that is to be
+    /// converted, because a corrupt source is never converted.
     fn compare_last_writes(
         &mut self,
         contents: &mut FileContents,

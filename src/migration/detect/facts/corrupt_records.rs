@@ -1,9 +1,10 @@
-//! Finds corruption in the header and the records of a state machine, on which a start acts before
-//! any scrub.
+//! Finds corruption in the header and the metadata records of a state machine. A start acts on those
+//! records before any scrub has checked them.
 //!
-//! A corrupt record may still decode, and only all rows together have a checksum. So the Raft log
-//! serves as a witness, and all rows are read only if it contradicts a record. That has harmless
-//! causes, too: the checksum decides.
+//! A corrupt record may still decode, and the row checksum covers only all rows together. Reading all
+//! rows at each start would be slow, so the records are compared with the Raft log, and all rows are read
+//! only if the log contradicts a record. A contradiction can also have harmless causes, so the row
+//! checksum decides.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -30,7 +31,8 @@ pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), 
     require_all_voters(state, metadata)
 }
 
-/// SQLite reads a file whatever this byte of its header says.
+/// Checks the write version in the header of a SQLite file. SQLite reads a file whatever that byte says,
+/// so no read would reveal that it is corrupt.
 fn require_write_version(state: &Source) -> Result<(), SourceError> {
     let mut header = [0; WRITE_VERSION_AT + 1];
     let read = state.file().read_exact_at(&mut header, 0);
@@ -44,7 +46,7 @@ fn require_write_version(state: &Source) -> Result<(), SourceError> {
     }
 }
 
-/// Aspen's own reader of redb files needs less of the header than redb does.
+/// Checks the parts of a redb header that redb needs, but that Aspen's own reader of redb files ignores.
 fn require_redb_header(state: &Source) -> Result<(), SourceError> {
     let header = Header::read(state.file()).and_then(|header| {
         header.check_slot_versions()?;
@@ -75,7 +77,7 @@ fn require_all_voters(state: &Source, metadata: &Metadata) -> Result<(), SourceE
     }
 }
 
-/// Whether `log` knows of another membership or cluster than the state machine with this `metadata`.
+/// Whether `log` contradicts the membership or the cluster ID in the state machine's `metadata`.
 pub(super) fn is_contradicted(metadata: &Metadata, log: &StoredLog, fit: &LogAndState) -> bool {
     let Some(applied) = metadata.last_applied else {
         return false;
@@ -92,8 +94,8 @@ pub(super) fn is_contradicted(metadata: &Metadata, log: &StoredLog, fit: &LogAnd
     has_other_members || fit.cluster_mismatch().is_some()
 }
 
-/// The entry at which the checksum was stored, if the state machine names another as its last, and
-/// cannot go on from that.
+/// The entry at which the row checksum was stored, if the state machine's record of its last applied
+/// entry looks corrupt: it names another entry, and the node could not go on from that one with this log.
 pub(super) fn disputed_position(metadata: &Metadata, fit: &LogAndState) -> Option<LogId> {
     let position = RowChecksum::position_in(metadata.records.get(CHECKSUM)?)?;
     let cannot_go_on =
@@ -101,8 +103,9 @@ pub(super) fn disputed_position(metadata: &Metadata, fit: &LogAndState) -> Optio
     (cannot_go_on && fit.applied != Some(position)).then_some(position)
 }
 
-/// Fails if the rows are still those of `position`. If they are not, a program that keeps no checksum
-/// has applied more entries, and a repair would undo them.
+/// Fails if the rows still match the row checksum that was stored at `position`: the record of the last
+/// applied entry is then corrupt. If the rows have changed, a program that does not maintain the row
+/// checksum has applied more entries, and a repair would undo them.
 pub(super) fn require_rows_changed_since(
     state: &Source,
     position: LogId,
@@ -121,7 +124,7 @@ pub(super) fn require_rows_changed_since(
     Err(SourceError::wrong_rows(state.path(), defect))
 }
 
-/// Reads all rows, and compares them with their checksum.
+/// Reads all rows, and compares them with the row checksum. A SQLite file gets its full integrity check.
 pub(super) fn ensure_intact_rows(state: &mut Source) -> Result<(), SourceError> {
     if state.identity().kind == FileKind::Sqlite {
         return state.check_integrity(FileRole::StateMachine);

@@ -18,15 +18,16 @@ use crate::rows::kind::FileKind;
 /// The files of a start, under the names that they have now.
 #[derive(Debug)]
 pub(crate) struct DataFiles {
-    /// The row of the decision table, which says which state machine is read. Never a refusal.
+    /// The result of the decision table, which says which state machine is read. Never a refusal.
     pub(crate) decision: Decision,
-    /// Its `log` is the one that is used.
+    /// The files on disk. `inventory.log` describes the file at `log`, whatever its name.
     pub(crate) inventory: Inventory,
     /// The state machine that holds the data; `None` if the node begins with an empty one.
     pub(crate) state: Option<PathBuf>,
     /// The Raft log, which may not exist.
     pub(crate) log: PathBuf,
-    /// The files of another log that has the usual name, each with a free name.
+    /// If `log` does not have the usual name: the files of the outdated log that has it, each with the
+    /// free name under which it will be set aside.
     pub(crate) outdated_log: Vec<(PathBuf, PathBuf)>,
     /// Whether a killed run has left a source half retired.
     pub(crate) has_retired_source: bool,
@@ -77,7 +78,8 @@ impl DataFiles {
         matches!(self.decision, Decision::Migrate | Decision::UpgradeRedb)
     }
 
-    /// Whether the node runs on the state machine's file as it is, so that a repair can replace that.
+    /// Whether the node opens the state machine's file without converting it, so that a repair can
+    /// replace the file if it is corrupt.
     pub(super) fn can_be_repaired(&self) -> bool {
         !self.converts() && self.decision != Decision::Memory
     }
@@ -151,8 +153,8 @@ pub(crate) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
         }
         return usual;
     }
-    // Two histories can have the same positions. So the log of the backend that wrote the state
-    // machine comes first. A database with a record was written by a migration from redb.
+    // Two unrelated logs can have the same log IDs. So on a tie, prefer the log of the backend that wrote
+    // the state machine. A SQLite database with a migration record came from redb.
     let is_of_legacy_sqlite = state.is_some_and(|state| {
         state.identity().kind == FileKind::Sqlite && matches!(state.newest_record(), Ok(None))
     });
@@ -160,7 +162,8 @@ pub(crate) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
     if is_of_legacy_sqlite {
         logs.reverse();
     }
-    // The lower, the better. A log that cannot be read or does not fit is refused later, by name.
+    // The log with the lowest rank is chosen. If it cannot be read or does not fit the state machine, the
+    // start is refused later, with a message that names the log.
     let rank = |path: &PathBuf| match StoredLog::peek(path) {
         Ok(log) => match (log.is_unused(), log.continues(applied)) {
             (false, true) => Some(0),
@@ -175,10 +178,11 @@ pub(crate) fn log_of(dir: &DataDir, state: &Path) -> PathBuf {
     best.map_or_else(|| dir.raft_log(), |(_, log)| log)
 }
 
-/// Whether the legacy program has run on the state machine after Aspen, with the log `legacy`: the
-/// last `applied` entry is from that log, and not from Aspen's `own`.
+/// Whether the legacy program has run on the state machine after Aspen did: the last `applied` entry is
+/// in the legacy program's log `legacy`, and not in Aspen's log `own`.
 ///
-/// A state machine that is older than Aspen's log was put back. Going on with it would lose writes.
+/// False if the state machine has not applied beyond the purged position of `own`. Such a state machine
+/// is an old copy that was put back, and going on with it would lose writes.
 fn has_superseded(legacy: &Path, own: &Path, applied: Option<LogId>) -> bool {
     let (Ok(legacy), Ok(own)) = (StoredLog::peek(legacy), StoredLog::peek(own)) else {
         return false;

@@ -1,8 +1,9 @@
 //! Looks outside the data directory for a sign that a node without data has had some.
 //!
-//! The node's [`ClusterRecord`] decides. A node has none if it has only run earlier releases, or cannot
-//! write one. Then the sign is whatever else outlives its disk: the list of its members, a scheduled backup,
-//! a migration in its configuration, or the drop-in of an upgrade.
+//! If the node has a [`ClusterRecord`], that record decides. A node has no record if it has only run
+//! earlier releases, or cannot write one. The sign is then any other file that outlives the data's disk:
+//! the list of known members, a scheduled backup, a migration that the configuration file records, or the
+//! systemd drop-in of an upgrade.
 
 use std::path::{Path, PathBuf};
 
@@ -17,19 +18,20 @@ use crate::fs::names::DataDir;
 use crate::os::own_unit;
 
 const DEFAULT_UNIT: &str = "aspen-node";
-/// The units that the operator owns.
+/// The directory of the systemd units that the operator owns.
 const LOCAL_UNITS: &str = "/etc/systemd/system";
 /// Where the packaged units keep their data by default.
 const STATE: &str = "/var/lib";
-/// `aspenctl upgrade` writes one of these two drop-ins, and a rollback takes it away.
+/// `aspenctl upgrade` writes one of these two drop-ins, and a rollback removes it.
 const UPGRADE_DROP_IN: &str = "10-aspenctl-upgrade.conf";
 const KEPT_UNIT_DROP_IN: &str = "zz-aspenctl-keep-unit.conf";
 
 /// The evidence that a node had data. Names of units have no `.service`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostEvidence {
-    /// The file that shows it.
+    /// The file that shows that the node had data; `None` if there is no evidence.
     pub(crate) sign: Option<PathBuf>,
+    /// Whether the node's cluster record says that the cluster has other members.
     pub(crate) has_other_members: bool,
     /// The node's scheduled backups, the newest one first.
     pub(crate) backups: Vec<BackupOrigin>,
@@ -44,13 +46,14 @@ pub(crate) struct HostEvidence {
 }
 
 impl HostEvidence {
-    /// For a start by this process.
+    /// Collects the evidence for a start by this process.
     pub(crate) fn read(config: &LoadedConfig) -> Self {
         let kept = own_unit::enclosing_service().filter(|unit| is_kept(unit));
         Self::in_unit(config, kept.or(own_unit::node_service()))
     }
 
-    /// For a start with `config` in `unit`, or in a shell.
+    /// Collects the evidence for a start with `config` in the systemd service `unit`. `unit` is `None`
+    /// for a start from a shell.
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
         let of_config = service_of_config(config);
@@ -59,7 +62,8 @@ impl HostEvidence {
         } else {
             None
         };
-        // A unit whose configuration has lost its data directory is still the same node.
+        // Match by unit as well as by directory: a unit whose configuration has lost the setting for the
+        // data directory is still the same node.
         let owner = unit.or(unexamined);
         let mut backups = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
         backups.retain(|backup| {
@@ -91,7 +95,8 @@ impl HostEvidence {
         evidence
     }
 
-    /// The file, and the data directory that it names.
+    /// For a node without a cluster record: a file that shows that the node had data, and the data
+    /// directory that this file names, if any.
     fn sign_without_record(
         &self,
         config: &LoadedConfig,
@@ -133,7 +138,8 @@ fn has_packaged_name(unit: &str) -> bool {
     unit.split('@').next() == Some(DEFAULT_UNIT)
 }
 
-/// The operator's own unit may have the name of a packaged one.
+/// Whether `unit` comes from the package. The name alone does not tell, because the operator's own unit
+/// may have the name of a packaged one.
 fn is_packaged(unit: &str) -> bool {
     let template = unit.split_inclusive('@').next().unwrap_or(unit);
     let has_local_file = |name| durable::exists(format!("{LOCAL_UNITS}/{name}.service").as_ref());
@@ -157,7 +163,8 @@ fn migrated_dir(file: &Path) -> Option<PathBuf> {
     std::path::absolute(recorded_backup(file)?.parent()?).ok()
 }
 
-/// Whether this node only shares `file` with the node in `migrated`, or has a copy of that node's file.
+/// Whether the migration that the configuration `file` records belongs to another node, whose data
+/// directory is `migrated`. This node may share the file with that node, or have a copy of it.
 fn is_of_other_node(migrated: &Path, file: &Path, config: &LoadedConfig) -> bool {
     let is_instance = service_that_uses(file).is_some_and(|(unit, _)| unit != DEFAULT_UNIT);
     overrides_data_dir(config)
@@ -173,12 +180,12 @@ fn overrides_data_dir(config: &LoadedConfig) -> bool {
         && !of_file.is_some_and(|dir| is_same(&dir, &config.settings.node.data_dir))
 }
 
-/// The directories need not exist.
+/// Whether `a` and `b` are the same directory. The directories need not exist.
 fn is_same(a: &Path, b: &Path) -> bool {
     std::path::absolute(a).ok() == std::path::absolute(b).ok() || durable::is_same_dir(a, b)
 }
 
-/// See [`service_of`].
+/// Like [`service_of`], but first resolves the directory of `file`.
 pub(crate) fn service_that_uses(file: &Path) -> Option<(String, PathBuf)> {
     let dir = durable::resolved_dir(durable::parent(file)).ok()?;
     service_of(&dir.join(file.file_name()?))

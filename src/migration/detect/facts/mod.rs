@@ -1,8 +1,10 @@
-//! All that the plan of a start needs to know of the disk.
+//! Reads from the disk everything that the plan of a start depends on, so that `rules` needs no I/O. The
+//! facts are read without locks, and only a few records of each file are read unless they suggest
+//! corruption.
 //!
-//! - `data_files` finds the files.
-//! - `contents` reads a few records of each, and `corrupt_records` checks those.
-//! - `prior_data` and `host_evidence` look for earlier data if there are no files.
+//! - `data_files` finds the state machine and the Raft log.
+//! - `contents` reads a few records of each file, and `corrupt_records` checks the state machine's.
+//! - `prior_data` and `host_evidence` look for signs of earlier data if the node has none.
 
 pub(super) mod contents;
 pub(crate) mod corrupt_records;
@@ -32,28 +34,34 @@ use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::sqlite::read::hot_journal;
 
-/// What is on the disk.
+/// Everything that was read from the disk for one plan.
 pub(super) struct StartFacts {
     pub(super) directory: DirectoryFacts,
-    /// `None` if only a start may look at the files, because SQLite must first roll one back.
+    /// `None` if this is a dry run, and SQLite must roll back a transaction before the state machine can
+    /// be read. Only a start may do that.
     pub(super) data: Option<Result<DataFacts, StartProblem>>,
 }
 
-/// What the names in and around the data directory show.
+/// What the files in and around the data directory show, apart from the content of the state machine and
+/// the Raft log.
 #[derive(Default)]
 pub(super) struct DirectoryFacts {
     /// Files that legacy settings have put outside their usual places.
     pub(super) files_elsewhere: Vec<NamedFile>,
     /// Whether a legacy node has run here.
     pub(super) is_legacy: bool,
-    /// The ids under which it ran, the latest one first.
+    /// The node IDs under which the legacy node ran, the latest one first.
     pub(super) legacy_ids: Vec<u64>,
+    /// Whether the operator has created the file `start-empty`, which permits a start without data.
     pub(super) has_start_empty: bool,
+    /// `None` unless the directory has the marker of an unfinished live migration.
     pub(super) live_migration: Option<UnfinishedLiveMigration>,
     /// `None` if there is a state machine, or a part of one.
     pub(super) without_state: Option<MissingStateFacts>,
-    /// Empty for a node that has data: its start must not depend on the disk of its backups.
+    /// Read only for a node without data, and otherwise empty: the start of a node that has data must not
+    /// depend on the disk that holds its backups.
     pub(super) host: HostEvidence,
+    /// The node's record of its cluster, which is kept outside the data directory.
     pub(super) record: Option<ClusterRecord>,
     /// See [`ClusterRecord::missing_mount`].
     pub(super) missing_mount: Option<PathBuf>,
@@ -66,21 +74,22 @@ pub(super) struct UnfinishedLiveMigration {
     pub(super) has_legacy_log: bool,
 }
 
-/// What there is in place of a state machine.
+/// What was found in and around a data directory that has no state machine.
 pub(super) struct MissingStateFacts {
-    /// With an absolute path, since messages must be true in any working directory.
+    /// The data directory with an absolute path, since messages must be true in any working directory.
     pub(super) dir: DataDir,
+    /// Whether the write-ahead log of the Raft log exists.
     pub(super) has_log_wal: bool,
     pub(super) prior_data: PriorData,
     /// See [`PriorData::sibling_dirs`].
     pub(super) sibling_dirs: Vec<PathBuf>,
 }
 
-/// The node's two files.
+/// The facts about the node's state machine and Raft log.
 pub(super) struct DataFacts {
     pub(super) files: DataFiles,
     pub(super) contents: Result<FileContents, StartProblem>,
-    /// Those that storage opens for writing, and the directory, if this user may not write to them.
+    /// The paths that the node must write to, but this user may not: see [`unwritable`].
     pub(super) unwritable: Vec<PathBuf>,
 }
 
@@ -162,13 +171,14 @@ fn files_elsewhere(dir: &DataDir, config: &LoadedConfig) -> Vec<NamedFile> {
         let is_in_dir = durable::is_same_dir(durable::parent(&file.path), dir.path());
         durable::exists(&file.path) && !(is_in_dir && file.path.ends_with(file.standard_name))
     });
-    // The file and a variable may say the same.
+    // The configuration file and an environment variable may name the same path.
     files.sort_by(|a, b| a.path.cmp(&b.path));
     files.dedup_by(|a, b| a.path == b.path);
     files
 }
 
-/// Whether there is a file about which the decision table decides.
+/// Whether `dir` has a state machine or a trace of one, such as a half-retired source, a SQLite companion
+/// file or the marker of a restore. The decision table handles all of these.
 fn has_state(dir: &DataDir, backend: Backend) -> bool {
     let mut files = vec![dir.sqlite(), dir.redb(), names::retired(&dir.redb())];
     files.push(dir.restoring());
@@ -183,18 +193,19 @@ fn has_state(dir: &DataDir, backend: Backend) -> bool {
     found.any(|found| !found.is_err_and(is_missing))
 }
 
-/// Other directories that the configuration may mean.
+/// Other directories that the operator may have meant as the data directory.
 fn candidate_data_dirs(dir: &DataDir, config: &LoadedConfig) -> Vec<PathBuf> {
     let mut dirs = legacy_default_dirs(config);
-    // A relative path leads elsewhere if the node is not started in the directory of its file.
+    // A relative path leads elsewhere if the node is not started in the directory of its configuration
+    // file.
     if let Some(file) = &config.file {
         dirs.push(durable::parent(file).join(dir.path()));
     }
     dirs
 }
 
-/// Where the legacy release kept the data by default, unless a setting names the directory. Under
-/// systemd, Aspen's default is another one.
+/// The directories in which the legacy release kept its data by default. Empty if `node.data_dir` is set.
+/// Under systemd, Aspen's default directory differs from the legacy one.
 fn legacy_default_dirs(config: &LoadedConfig) -> Vec<PathBuf> {
     let data = Path::new("data");
     if config.is_given("node.data_dir") {
@@ -209,7 +220,8 @@ fn legacy_default_dirs(config: &LoadedConfig) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Legacy files in redb are only read, and then replaced.
+/// The data directory and the files that the node will open for writing, as far as this user may not
+/// write to them. Legacy redb files are not checked, because they are only read and then replaced.
 fn unwritable(dir: &DataDir, files: &DataFiles) -> Vec<PathBuf> {
     let mut written = vec![dir.path().to_owned()];
     if let Some(database) = files.database() {

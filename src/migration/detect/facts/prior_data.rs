@@ -13,7 +13,8 @@ use crate::fs::names::{self, DataDir};
 use crate::rows::kind::FileKind;
 use crate::sqlite;
 
-/// The most names of a directory that are examined, and the most subdirectories that are listed.
+/// Bounds the search: at most this many entries of a directory are examined, and at most this many
+/// subdirectories of the second level.
 const MAX_NAMES: usize = 200;
 /// A file that has one of these in its name comes from a node, or is a packed backup.
 const NAME_PARTS: [&str; 7] = [
@@ -28,7 +29,7 @@ const NAME_PARTS: [&str; 7] = [
 
 /// Where `aspen-backup.service` puts its backups. Each instance has a directory of its own in there.
 pub(crate) const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
-/// How the name of a directory begins in which `aspenctl repair` keeps corrupt files.
+/// The prefix of the directories in which `aspenctl repair` keeps corrupt files.
 pub(crate) const SET_ASIDE_CORRUPT: &str = "set-aside-damaged";
 
 /// Files and directories which show that a node without a state machine has had data.
@@ -50,7 +51,7 @@ pub(crate) struct StateFile {
     pub(crate) has_other_members: bool,
     /// Whether it is a backup of a running node, which only a restore accepts.
     pub(crate) is_backup: bool,
-    /// Its place in the search: the lower, the more likely it is this node's.
+    /// The file's position in the search order. The lower it is, the more likely the file is this node's.
     pub(crate) rank: usize,
 }
 
@@ -121,7 +122,8 @@ impl PriorData {
         [&self.dirs[..], &self.files].concat()
     }
 
-    /// The state machines among the signs, the one with the most entries first. This opens each.
+    /// The state machines among the files and directories that were found, the one with the highest
+    /// applied index first. This opens each file.
     pub(crate) fn state_files(&self) -> Vec<StateFile> {
         let is_intact = |dir: &&PathBuf| !lowercase_name(dir).starts_with(SET_ASIDE_CORRUPT);
         let dirs = self.dirs.iter().filter(is_intact).map(DataDir::new);
@@ -135,7 +137,7 @@ impl PriorData {
     }
 }
 
-/// The nightly backups of all nodes on this machine. This opens each.
+/// The nightly backups of all nodes on this machine. This opens each file.
 pub(crate) fn nightly_backups() -> impl Iterator<Item = StateFile> {
     let top = entries(Path::new(NIGHTLY_BACKUPS));
     let below = Vec::from_iter(top.iter().flat_map(|dir| entries(dir)));
@@ -147,7 +149,7 @@ pub(crate) fn nightly_backups() -> impl Iterator<Item = StateFile> {
 }
 
 impl StateFile {
-    /// For a message about going back to this file.
+    /// Describes this file for a message, and says that going back to it loses the later writes.
     pub(crate) fn with_loss(&self) -> String {
         let applied = self.applied.map(|index| format!(" (entry {index})"));
         let name = self.path.file_name().unwrap_or_default();

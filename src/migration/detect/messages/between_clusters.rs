@@ -1,5 +1,6 @@
-//! Keeps advice from choosing between the files of two clusters. Their log indexes cannot be compared: what a
-//! restore has set aside may have a higher one than all that the node has served since.
+//! Keeps the advice from choosing between files of different clusters, whose log indexes cannot be
+//! compared. For example, a file that a restore has set aside may have a higher index than anything that
+//! the new cluster has written since.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +21,15 @@ pub(super) fn is_foreign(file: &StateFile, log: &StoredLog) -> bool {
     }
 }
 
-/// Keeps only the files of the cluster of `log`, if there are any.
+/// Keeps only the `files` that may belong to the cluster of `log`. If there are none, keeps all.
 pub(super) fn prefer_own(files: &mut Vec<StateFile>, log: &StoredLog) {
     if files.iter().any(|file| !is_foreign(file, log)) {
         files.retain(|file| !is_foreign(file, log));
     }
 }
 
-/// If `files` are of several clusters: the latest of each, with the `command` that puts it into service.
+/// If `files` belong to several clusters, lets the operator choose: lists the latest file of each
+/// cluster, with the `command` that puts that file into service. Otherwise `None`.
 pub(super) fn choices(
     files: &[StateFile],
     command: impl Fn(&StateFile) -> String,

@@ -1,5 +1,5 @@
-//! The commands in the messages. None removes data. The shell is only for the files of a migration, on
-//! which no command of `aspenctl` works.
+//! Builds the commands that the messages suggest. None of them removes data. Plain shell commands such as
+//! `mv` are used only for the files of a migration, on which no command of `aspenctl` works.
 
 use std::path::{Path, PathBuf};
 
@@ -53,8 +53,8 @@ pub(super) fn set_node_aside(dir: &Path) -> String {
     set_files_aside(dir.path(), &files)
 }
 
-/// The commands that move `database` into a new directory. Its write-ahead log goes with it: SQLite
-/// would replay that into the next database of that name.
+/// The commands that move `database` into a new directory. Its write-ahead log is moved too, because
+/// SQLite would replay that log into the next database of the same name.
 pub(super) fn set_database_aside(database: &Path) -> String {
     let to = new_directory(durable::parent(database));
     format!("mkdir {to} && mv {}* {to}", shell_quote::path(database))
@@ -72,10 +72,12 @@ fn new_directory(within: &Path) -> String {
     shell_quote::path(&durable::unused_name(within.join("set-aside")))
 }
 
-/// The command that does to `path` what redb's recovery would: the earlier commit replaces the torn
-/// one in the header. Starting a legacy node for that could make it return to its snapshot.
+/// The command that drops the torn last commit of the redb file `path`, as redb's recovery would: it
+/// copies the earlier commit over the torn one in the file's header. Starting a legacy node to recover
+/// the file is no alternative, because that node could return to its snapshot and lose writes.
 ///
-/// `None` if the node's other file is beside `path`: a start then decides by that file.
+/// `None` if `path` is a state machine with a Raft log beside it, or the reverse. A start then uses the
+/// other file to decide whether the commit may be dropped.
 pub(crate) fn drop_commit_command(path: &Path) -> Option<String> {
     let dir = DataDir::new(durable::parent(path));
     let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));

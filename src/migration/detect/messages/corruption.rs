@@ -1,7 +1,8 @@
-//! Finds out in which state a corrupt file leaves its node. A reader knows only its own file, and the
-//! node's other file often allows a recovery that loses less than a backup.
+//! Finds out how a node can recover from a corrupt state machine or Raft log, and expresses that as a
+//! `NodeState`. The code that finds corruption knows only the file that it reads, but the node's other
+//! file often allows a recovery that loses less than restoring a backup.
 //!
-//! The state depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
+//! The result depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
 
 use std::path::Path;
 
@@ -30,12 +31,12 @@ use crate::sqlite::OpenError;
 use crate::sqlite::read::SqliteError;
 use crate::telemetry::Chain;
 
-/// The message of `error`, with the next step if it has found a corrupt file.
+/// The message of `error`. If the error is about a corrupt file, the operator's next step is appended.
 pub(crate) fn explain(error: &MigrationError) -> String {
     explain_with(error, with_next_step)
 }
 
-/// The same for an error in reading a backup.
+/// Like [`explain`], for an error in reading a backup.
 pub(crate) fn explain_for_backup(error: &MigrationError) -> String {
     explain_with(error, |finding, _| {
         format!("{finding}. {}", next_step(&NodeState::CorruptBackup))
@@ -59,7 +60,7 @@ fn explain_with(error: &MigrationError, advise: fn(&str, &Path) -> String) -> St
     text
 }
 
-/// `finding` says that `path` is corrupt.
+/// Appends the operator's next step to `finding`, a message which says that `path` is corrupt.
 pub(crate) fn with_next_step(finding: &str, path: &Path) -> String {
     let advice = advice_for(&state_without(path), path);
     format!("{finding}. Check its disk (journalctl -k). {advice}")
@@ -83,7 +84,8 @@ pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
     }
 }
 
-/// The Raft log of the legacy node in `dir`, if only a salvage could replace its state machine `state`.
+/// The Raft log of the legacy node in `dir`, if the corrupt state machine `state` can be recovered
+/// neither from that log nor from other members, so that its keys have to be salvaged. Otherwise `None`.
 pub(crate) fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<StoredLog> {
     let log = StoredLog::peek(&log_of(dir, state))
         .ok()
@@ -92,7 +94,7 @@ pub(crate) fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<Stor
     matches!(node, NodeState::LegacyKeysLost { .. }).then_some(log)
 }
 
-/// The next step for the corrupt state machine `path`, if that may bring all of its data back.
+/// The next step for the corrupt state machine `path`, if there is a step that may recover all its data.
 pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
     let state = state_without(path);
     let loses_nothing = matches!(
@@ -175,7 +177,8 @@ fn corrupt_file(error: &MigrationError) -> Option<&Path> {
     corrupt_source(error.source_error()?)
 }
 
-/// The file in which `error` has found corruption, unless it is the system that has failed.
+/// The file that `error` reports as corrupt. `None` if the error is not about corruption, as when the
+/// operating system has failed.
 pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
     match error {
         SourceError::Engine(_) => match error.engine() {
@@ -196,7 +199,7 @@ pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
     }
 }
 
-/// The same for a database that cannot be opened.
+/// Like [`corrupt_source`], for a SQLite database that cannot be opened.
 pub(crate) fn corrupt_database(error: &OpenError) -> Option<&Path> {
     match error {
         OpenError::Sqlite { path, .. }
@@ -223,7 +226,8 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
     Some(recovery(dir, state, &log, has_source))
 }
 
-/// The state of a node that cannot use the file `state`. `has_source` says whether a repair would work.
+/// The state of a node that cannot use its state machine `state`. `has_source` says whether a repair can
+/// rebuild every write, from `log` alone or from a backup that `log` continues.
 pub(crate) fn recovery(
     dir: &DataDir,
     state: &Path,
@@ -242,7 +246,8 @@ pub(crate) fn recovery(
     after_total_loss(dir, log)
 }
 
-/// The state of a single node that can be neither repaired nor salvaged. It is left with its best backup.
+/// The state of a single node whose state machine can be neither repaired nor salvaged. The advice is to
+/// restore the best backup that can be found.
 pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
     let Ok(Some(identity)) = identity_in(log) else {
         return NodeState::Missing(MissingData::NothingLeft);
@@ -286,7 +291,7 @@ pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
 pub(crate) fn is_of_member(log: &StoredLog) -> bool {
     let identity = identity_in(log).ok().flatten();
     let id = identity.map(|identity| identity.node_id);
-    // The nodes that it has met may have been removed since.
+    // The log remembers the peers that the node has met, but they may have been removed since.
     let is_left_alone =
         || matches!(log.latest_members(), Ok(Some(members)) if members.nodes.keys().eq(&id));
     has_other_members(log, id) && !is_left_alone()
@@ -294,7 +299,8 @@ pub(crate) fn is_of_member(log: &StoredLog) -> bool {
 
 fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<NodeState> {
     let begins_at_zero = log.purged.is_none() && log.first.is_some_and(|it| it.index == 0);
-    // A torn legacy log is taken only beside the state machine that shows it to be harmless.
+    // A start accepts a legacy log with a torn commit only if the state machine shows that no write is
+    // lost. So such a log cannot be used once the state machine is set aside.
     let stands_alone = log.commit() == CommitChoice::Last;
     let has_usual_name = log.path() == dir.raft_log();
     if !begins_at_zero || !stands_alone || !has_usual_name && durable::exists(&dir.raft_log()) {
@@ -317,7 +323,8 @@ fn without_whole_legacy_log(dir: &DataDir, state: &Path, log: &StoredLog) -> Opt
         let state = Source::peek(state, FileRole::StateMachine).ok()?;
         Some(state.metadata_without_ttls().ok()?.membership?.membership)
     };
-    // A leader has voted for itself, so its vote does not show the others.
+    // Look at the membership too: a leader has voted for itself, so its vote does not reveal other
+    // members.
     let members = log.latest_members().ok().flatten().or_else(in_state);
     if members.is_some_and(|members| members.nodes.len() > 1)
         || has_other_members(log, legacy_id(dir))
@@ -357,7 +364,7 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
     if members.len() > 1 {
         return Some(lost_legacy_member(dir));
     }
-    // A torn state machine needs its log.
+    // A state machine with a torn commit cannot be used without its log.
     if state.commit() == CommitChoice::BeforeTorn {
         return None;
     }
@@ -368,7 +375,8 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
     }
     let mut files = vec![log.to_owned(), names::raft_log_wal(log)];
     if metadata.cluster.is_none() && matches!(state.newest_record(), Ok(None)) {
-        // With this file, a start would look for the legacy node's log.
+        // Set this file aside too. While it exists, a start refuses to go on without the legacy node's
+        // log.
         files.push(dir.legacy_metadata());
     }
     Some(NodeState::CorruptLogOfSingleNode {

@@ -93,8 +93,8 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     }
 }
 
-/// Explains why the SQLite database in `state-machine.redb` does not get its proper name. The files
-/// `in_the_way` have that name, or that of a companion.
+/// Explains why the SQLite database in `state-machine.redb` cannot be renamed to `state-machine.db`.
+/// `in_the_way` lists the files that already have that name, or the name of one of its companion files.
 pub(super) fn explain_misnamed(
     refusal: StartRefusal,
     dir: &DataDir,
@@ -132,7 +132,7 @@ pub(super) fn explain_misnamed(
     }
 }
 
-/// A legacy log has replaced the one with the writes of an unfinished live migration.
+/// Explains that a legacy Raft log has replaced the log with the writes of an unfinished live migration.
 pub(super) fn live_log_replaced(dir: &DataDir) -> String {
     let log = dir.raft_log();
     let marker = dir.live_migration_unfinished();
@@ -149,7 +149,8 @@ pub(super) fn live_log_replaced(dir: &DataDir) -> String {
     )
 }
 
-/// That log is missing beside `state`.
+/// Explains that the Raft log with the writes of an unfinished live migration is missing beside the state
+/// machine `state`.
 pub(super) fn live_log_missing(dir: &DataDir, state: &Path) -> String {
     let reason = SourceError::BehindItsLog {
         path: state.to_owned(),
@@ -158,7 +159,8 @@ pub(super) fn live_log_missing(dir: &DataDir, state: &Path) -> String {
     format!("{} is missing, and {reason}", dir.raft_log().display())
 }
 
-/// This user may not write to `paths`. The node's data is in `database`, if that is given.
+/// Explains that this user may not write to `paths`. `database` is the SQLite state machine, if that
+/// holds the node's data.
 pub(super) fn unwritable(dir: &DataDir, paths: &[PathBuf], database: Option<&Path>) -> String {
     let blocks_database = paths.iter().any(|path| *path != dir.raft_log());
     let mut text = String::new();

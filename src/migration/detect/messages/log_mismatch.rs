@@ -13,8 +13,8 @@ use crate::migration::detect::start_problem::{LogMismatch, NodeFiles};
 use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{Members, MissingData, NewCluster, NodeState, WrongFile, next_step};
 
-/// What is wrong, and the next step. It follows [`CORRUPTION`](super::CORRUPTION), unless the clusters
-/// differ.
+/// Says what is wrong, and gives the next step. The caller puts [`CORRUPTION`](super::CORRUPTION) before
+/// this text, unless the mismatch is that the two files belong to different clusters.
 pub(crate) fn explain(mismatch: &LogMismatch, files: &NodeFiles, node: &ConfiguredNode) -> String {
     let log = files.log.display();
     let describe = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
@@ -22,7 +22,8 @@ pub(crate) fn explain(mismatch: &LogMismatch, files: &NodeFiles, node: &Configur
         advice_for(MissingData::FilesDoNotFit {
             wrong_file,
             members: match members_of(durable::parent(&files.log)) {
-                // The log may be the wrong file, from a time when the node was alone.
+                // Trust the settings over the log: it may be the wrong file, from a time when the node
+                // was alone.
                 Members::Alone if node.join || node.members.len() > 1 => Members::Aspen,
                 members => members,
             },
@@ -61,7 +62,8 @@ pub(crate) fn explain(mismatch: &LogMismatch, files: &NodeFiles, node: &Configur
         ),
         LogMismatch::StateTooOld { applied, purged } => {
             let has_file = applied.is_some() || files.backend != Backend::Memory;
-            // An older redb file is usually a rollback, whose newer data is still there.
+            // Suggest a repair only for SQLite. A redb file that is too old usually comes from a
+            // rollback, and the newer data then still exists in a SQLite file.
             let repair = match files.backend {
                 Backend::Sqlite => corruption::repair_of(&files.state),
                 _ => None,
@@ -141,7 +143,8 @@ pub(super) fn log_missing(members: &[u64], files: &NodeFiles) -> String {
     )
 }
 
-/// A member whose log is out of order. Its peers are to reach it at `peer`.
+/// Explains why a member whose log is out of order must not start, and how to bring it back. `peer` is
+/// the address at which the other members are to reach it.
 pub(super) fn set_back(
     invalid_state: &InvalidLogState,
     peer: &str,

@@ -20,7 +20,7 @@ use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::rows::kind::FileKind;
 
-/// A legacy node's directory has only one of its two files.
+/// Explains that a legacy node's state machine or Raft log is `missing`, while the other file exists.
 pub(super) fn legacy_file(missing: &Path) -> String {
     let dir = DataDir::new(durable::parent(missing));
     let aside = durable::unused_name(dir.path().join("metadata.set-aside"));
@@ -34,7 +34,7 @@ pub(super) fn legacy_file(missing: &Path) -> String {
     )
 }
 
-/// A legacy node's directory has neither of its two files.
+/// Explains that a legacy node's directory has neither a state machine nor a Raft log.
 pub(super) fn legacy_files(dir: &DataDir, state: &Path) -> String {
     let dir = dir.absolute();
     format!(
@@ -89,7 +89,8 @@ pub(super) fn bootstrap_warning(dir: &DataDir, host: &HostEvidence) -> String {
     )
 }
 
-/// Why the service `unit`, which has `config` and no cluster, would form none. `None` if it would.
+/// Why the service `unit`, which has `config` and no cluster yet, would not bootstrap a cluster. `None`
+/// if it would bootstrap one.
 pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<String> {
     let dir = DataDir::new(&config.settings.node.data_dir);
     if is_legacy_node(dir.path()) || durable::exists(&dir.start_empty()) {
@@ -108,7 +109,7 @@ pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<Str
     ))
 }
 
-/// The data directory has data, but not the data that this node last ran on.
+/// Explains that the data directory does not hold the data that this node last ran on.
 pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
     let dir = dir.absolute();
     let record = &foreign.record;
@@ -143,7 +144,9 @@ pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
     )
 }
 
-/// The operator may have moved the data on purpose and left a copy, so the mount is always named.
+/// Tells the operator where the missing data may be. The hint to check the mount is given even if the
+/// former directory still has data, because the operator may have moved the data on purpose and left a
+/// copy behind.
 fn where_to_look(dir: &DataDir, host: &HostEvidence) -> String {
     let former = host.former_dir.as_ref().map(|former| {
         let tense = if host.former_dir_has_data {
@@ -174,7 +177,8 @@ fn where_to_look(dir: &DataDir, host: &HostEvidence) -> String {
     }
 }
 
-/// How `dir`, which has neither a state machine nor a Raft log, gets the latest data that is left.
+/// Chooses how to recover the latest data that is left, for a directory `dir` that has neither a state
+/// machine nor a Raft log.
 fn recovery_step(
     dir: &DataDir,
     prior_data: &PriorData,
@@ -185,7 +189,7 @@ fn recovery_step(
     let nearby = files.len();
     files.extend(host.backups.iter().filter_map(backup_file));
     let restore = |backup: &Path| match &host.packaged_unit {
-        // This form also makes a missing directory for the service's user.
+        // With `--unit`, the restore also creates a missing data directory for the service's user.
         Some(unit) => format!(
             "aspenctl restore --from {} --replace --unit {}",
             shell_quote::path(backup),
@@ -203,7 +207,7 @@ fn recovery_step(
         let mut nearby = files[..nearby].iter();
         !nearby.any(|file| is_as_recent(file, backup))
     });
-    // A restore would begin a second cluster.
+    // A member must get its data from the other members: a restore would begin a second cluster.
     if host.has_other_members && nearby == 0 || backup.is_some_and(|it| it.has_other_members) {
         return NodeState::LostMember;
     }
@@ -226,7 +230,8 @@ fn recovery_step(
     }))
 }
 
-/// `None` if the file is corrupt or compressed. Its record stands in if the node's user may not read it.
+/// Describes the scheduled backup that `origin` records. `None` if the backup is corrupt or compressed.
+/// If the node's user may not read the backup, the description comes from `origin` instead.
 fn backup_file(origin: &BackupOrigin) -> Option<StateFile> {
     let path = origin.backup.clone();
     let is_hidden = |error: std::io::Error| {
@@ -246,7 +251,8 @@ fn backup_file(origin: &BackupOrigin) -> Option<StateFile> {
     })
 }
 
-/// The state machine is missing or empty, as `problem` says, and its log was purged.
+/// Explains a state machine that is missing or empty, as `problem` says, and cannot be rebuilt from the
+/// Raft log alone, because the log was purged up to `purged`.
 pub(super) fn purged_log(
     dir: &DataDir,
     problem: &str,
@@ -290,8 +296,8 @@ pub(super) fn purged_log(
     )
 }
 
-/// The database was removed under a running node, which has left its write-ahead log. `None` if the
-/// directory has another state machine, or no log of this release.
+/// Explains a SQLite database that was removed under a running node, so that only its write-ahead log is
+/// left. `None` if the directory has another state machine, or no Raft log of this release.
 pub(super) fn removed_database(dir: &DataDir, node: &ConfiguredNode) -> Option<String> {
     if durable::exists(&dir.redb()) {
         return None;
@@ -325,7 +331,7 @@ fn data_without_log(dir: &DataDir, prior_data: &PriorData, node: &ConfiguredNode
     if let Some(choices) = between_clusters::choices(&files, command) {
         return choices;
     }
-    // A whole data directory comes before any single file.
+    // Prefer a whole data directory elsewhere to any single file in this directory.
     let elsewhere = files
         .iter()
         .filter(|file| durable::parent(&file.path) != dir.path());
@@ -345,12 +351,14 @@ fn data_without_log(dir: &DataDir, prior_data: &PriorData, node: &ConfiguredNode
     }
 }
 
-/// The commands that make `file` the state machine of `dir`, together with the files that were
-/// moved or renamed as it was. A file in `dir` is copied, since it may be the only backup. The
-/// state machine comes last, so that no node starts on a part of the files.
+/// The commands that make `file` the state machine of `dir`. They also bring back the files that were
+/// moved or renamed in the same way as `file`, such as the Raft log. A file in `dir` is copied instead of
+/// moved, since it may be the only backup. The state machine comes last, so that no node starts with only
+/// some of the files.
 pub(super) fn put_back(file: &StateFile, dir: &DataDir) -> String {
     let state = match file.kind {
-        // A start gives a legacy database of that name its proper one.
+        // A legacy SQLite database that is named `state-machine.redb` keeps that name: a start renames
+        // it.
         FileKind::Sqlite if !file.path.ends_with(names::STATE_MACHINE_REDB) => dir.sqlite(),
         _ => dir.redb(),
     };
@@ -392,7 +400,7 @@ pub(super) fn put_back(file: &StateFile, dir: &DataDir) -> String {
             shell_quote::path(to)
         )
     });
-    // A dry run has not made the directory.
+    // In a dry run, the data directory may not exist yet.
     let make_dir = format!("mkdir -p {}", shell_quote::path(dir.path()));
     let make_dir = (!durable::exists(dir.path())).then_some(make_dir);
     Vec::from_iter(make_dir.into_iter().chain(commands)).join(" && ")

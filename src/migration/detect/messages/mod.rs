@@ -1,11 +1,18 @@
-//! The text of all problems, warnings and steps of a start. It decides nothing, but looks at the
-//! directory to fit its commands to what is there. How to recover corrupt or missing data is left to
-//! [`advice`](crate::protocol::advice).
+//! Puts the problems, warnings and steps of a start into words for the operator.
 //!
-//! - `files`, `missing_state`, `log_mismatch`, `settings`: one file for each group of problems.
-//! - `corruption`: the state in which a corrupt file leaves its node.
-//! - `commands`: the commands that they share.
-//! - `report`: steps and warnings.
+//! This module does not decide whether a node starts. It does look at the directory, so that the commands
+//! that it suggests fit the files that are there. The advice on recovering corrupt or missing data is
+//! worded by [`advice`](crate::protocol::advice).
+//!
+//! - `files` explains the refusals of the decision table.
+//! - `missing_state` explains a missing state machine.
+//! - `log_mismatch` explains a Raft log that is missing, or does not fit the state machine.
+//! - `settings` explains settings that do not fit the data.
+//! - `corruption` finds out how a node can recover from a corrupt file.
+//! - `between_clusters` keeps the advice from comparing files of different clusters.
+//! - `restored` advises repeating a restore, if its backup has the latest data that is left.
+//! - `commands` builds the shell commands that several messages share.
+//! - `report` words the steps, the warnings, and what a dry run could not check.
 
 mod between_clusters;
 pub(crate) mod commands;
@@ -32,16 +39,16 @@ use crate::redb::header::Header;
 use crate::rows::read_error::SourceError;
 use crate::telemetry::events;
 
-/// How the message of a log and a state machine that do not belong together begins.
+/// The first words of the message for a state machine that is missing, or does not fit its Raft log.
 pub(crate) const CORRUPTION: &str = "State machine corruption detected";
 
 const WAYS_TO_A_CLUSTER: &str = "to form a cluster with others, list them all in \
     cluster.initial_members; to join one that exists, set cluster.join = true";
 
-/// The most paths in a message.
+/// The maximum number of paths that a message lists.
 const MAX_LISTED: usize = 12;
 
-/// A problem as the operator gets it.
+/// A problem in the form in which it is reported: the message, the exit code and the journal's fields.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct ExplainedError {
@@ -149,7 +156,8 @@ pub(crate) fn explain_failure(error: &MigrationError) -> ExplainedError {
     }
 }
 
-/// Converts to the error type of the library, which plans without a node.
+/// Converts `error` to the library's error type. The library plans without a node's configuration, so the
+/// problems that need one cannot occur.
 pub(crate) fn as_migration_error(error: StartProblem, dir: &DataDir) -> MigrationError {
     match error {
         StartProblem::Failed(error) => error,
@@ -214,7 +222,7 @@ pub(crate) fn event_of_failure(error: &MigrationError) -> &'static str {
     }
 }
 
-/// `paths` for a message.
+/// Formats `paths` as a list for a message, shortened to [`MAX_LISTED`].
 pub(crate) fn listed(paths: &[PathBuf]) -> String {
     let shown = paths.iter().take(MAX_LISTED);
     let shown: Vec<_> = shown.map(|path| path.display().to_string()).collect();
@@ -225,7 +233,7 @@ pub(crate) fn listed(paths: &[PathBuf]) -> String {
     }
 }
 
-/// Ids of nodes for a message.
+/// Formats node IDs as a list for a message.
 pub(crate) fn ids<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
     let ids: Vec<_> = ids.into_iter().map(u64::to_string).collect();
     ids.join(", ")

@@ -12,7 +12,8 @@ use crate::migration::detect::standalone::SourceOverrides;
 use crate::redb::check::CommitChoice;
 use crate::rows::kind::FileKind;
 
-/// One line for each step that an operator would notice. A migration is recorded in `config_file`.
+/// One line for each step that an operator would notice. `config_file` is the file in which a migration
+/// would be recorded.
 pub(crate) fn steps(
     plan: &StartPlan,
     config: &LoadedConfig,
@@ -20,7 +21,7 @@ pub(crate) fn steps(
 ) -> Vec<String> {
     let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
     let record_migration = |file: &Path| format!("record the migration in {}", file.display());
-    // The line for a checked log, until a step takes that log over.
+    // Holds the line for a checked Raft log until the step that takes the log over.
     let mut pending_log = None;
     let mut lines = Vec::new();
     for step in &plan.steps {
@@ -81,7 +82,8 @@ pub(crate) fn steps(
     lines
 }
 
-/// What becomes the state machine, unless a later step makes it from another.
+/// The line that says which state machine the node opens or creates. `None` for a conversion or the
+/// retiring of a source, because those steps have their own lines.
 fn opening(decision: &Decision, initial_state: &InitialState) -> Option<String> {
     Some(match (decision, initial_state) {
         (Decision::Migrate | Decision::UpgradeRedb | Decision::FinishRetiring, _) => return None,

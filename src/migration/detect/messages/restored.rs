@@ -1,5 +1,6 @@
-//! The backup from which a node was restored. Until the next backup, it has the latest data that is left:
-//! the files beside the node's own are those that the restore has discarded.
+//! Finds the backup from which a node was restored, for a node that has lost its data since. Until the
+//! next backup is made, that backup has the latest data that is left. The other state machines near the
+//! data directory are those that the restore has discarded.
 
 use std::path::{Path, PathBuf};
 
@@ -11,11 +12,13 @@ use crate::migration::detect::facts::prior_data::StateFile;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::protocol::advice::MissingData;
 
-/// Key of the record in the metadata of the Raft log. `raft` writes it, and this module may not import that.
+/// The key of the recovery record in the Raft log's metadata. `raft` writes the record and defines the
+/// same constant, but `migration` may not import `raft`.
 const RECOVERY: &str = "recovery";
-/// Thousands of lines of `recoveries.jsonl`.
+/// The limit for reading `recoveries.jsonl`: enough for thousands of lines.
 const MAX_HISTORY_BYTES: u64 = 1 << 20;
 
+/// The fields of a recovery record that the advice needs.
 #[derive(Deserialize)]
 struct Recovery {
     command: String,
@@ -23,8 +26,9 @@ struct Recovery {
     cluster_id: String,
 }
 
-/// The advice to repeat the restore that has begun the cluster of `dir`. `None` if there was none, or if one
-/// of `files` was made since. `restore` makes the command for a backup.
+/// The advice to repeat the restore that began the cluster of `dir`. `None` if no restore began the
+/// cluster, or if one of `files` belongs to the restored cluster and so is newer. `restore` builds the
+/// restore command for a given backup.
 pub(super) fn restore_again(
     dir: &DataDir,
     log: Option<&StoredLog>,
@@ -36,7 +40,8 @@ pub(super) fn restore_again(
         None => last_in_history(dir)?,
     };
     let is_later = |file: &StateFile| file.cluster.as_ref() == Some(&recovery.cluster_id);
-    // The restore has then moved its own source into the directory that it set aside.
+    // A restore from one of the node's own data files has moved that file into the set-aside directory,
+    // so the recorded path no longer leads to it.
     let was_own_file = durable::is_same_dir(durable::parent(&recovery.from), dir.path())
         && names::is_among(&recovery.from, &dir.data_files());
     if recovery.command != "restore" || was_own_file || files.iter().any(is_later) {

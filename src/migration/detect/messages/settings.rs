@@ -1,4 +1,4 @@
-//! The refusals of settings that do not fit the data, with the settings that would.
+//! Explains why the settings do not fit the data, and suggests settings that would fit.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::model::limits::MAX_VOTERS;
 
 const SECRET_FILE: &str = "/etc/aspen/cluster.secret";
 
-/// A legacy setting has put `file` outside its usual place.
+/// Explains that a legacy setting has put `file` outside its usual place, and how to move it there.
 pub(super) fn file_elsewhere(file: &NamedFile, dir: &DataDir) -> String {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let (from, to) = (
@@ -34,7 +34,7 @@ pub(super) fn file_elsewhere(file: &NamedFile, dir: &DataDir) -> String {
         ));
     }
     let aside = durable::unused_name(names::with_suffix(&to, ".set-aside"));
-    // The write-ahead log of a SQLite database holds its latest writes.
+    // Move the companion files too: the write-ahead log of a SQLite database holds its latest writes.
     for (from, to) in [(&to, &aside), (&from, &to)] {
         let pairs = names::with_companions(from)
             .into_iter()
@@ -63,7 +63,8 @@ pub(crate) fn other_node(configured: u64, recorded: u64, cluster_id: &str, log: 
 }
 
 pub(super) fn other_legacy_id(dir: &DataDir, configured: u64, origin: &str, own: u64) -> String {
-    // The setting may have its legacy name, and a second one would contradict it.
+    // Say "replace": the existing setting may have its legacy name, and adding `node.id` would contradict
+    // it.
     let remedy = if origin == "default" {
         format!("set node.id = {own}")
     } else {

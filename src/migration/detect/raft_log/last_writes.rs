@@ -18,18 +18,20 @@ const ENTRIES: u64 = 64;
 /// No further entry is checked once this many keys were seen.
 const KEYS: usize = 256;
 
-/// Whether a key has another value than the given one.
+/// Tells whether the state machine holds another value for a key than the given one. `None` stands for a
+/// deleted key.
 type Differs<'a, E> = &'a dyn Fn(&str, Option<&str>) -> Result<bool, E>;
 
-/// The latest of the last applied entries whose write the state machine does not hold. `entry` reads
-/// the log. An operator has accepted the rows at the index `accepted`, whatever was written before.
+/// Searches backwards from the last applied entry, and returns the first entry whose write the state
+/// machine does not hold. `entry` reads the log entry at an index. `accepted` is the index at which an
+/// operator has accepted the rows as they were, so entries up to that index are not checked.
 pub(crate) fn first_differing<E>(
     positions: &LogAndState,
     accepted: Option<u64>,
     entry: &dyn Fn(u64) -> Result<Option<Entry>, E>,
     differs: Differs<'_, E>,
 ) -> Result<Option<LogId>, E> {
-    // If the positions differ, the values can tell no more.
+    // If the log does not have the last applied entry, comparing values would add nothing.
     let Some(applied) = positions
         .applied
         .filter(|id| positions.at_applied == Some(*id))
@@ -81,7 +83,8 @@ type KeyWrite<'r> = (&'r str, FinalValue<'r>);
 /// the list, because the caller uses only the first occurrence.
 fn writes_of(request: &Request) -> Vec<KeyWrite<'_>> {
     writes_of_change(request, |once| {
-        // The request may repeat an earlier one, and then it writes nothing.
+        // An idempotent request may repeat an earlier one and then writes nothing, so its values are
+        // unknown.
         let written = writes_of_change(&once.change, |never| match *never {});
         let written = written.into_iter();
         written.map(|(key, _)| (key, FinalValue::Unknown)).collect()

@@ -1,6 +1,7 @@
 //! Whether a Raft log and a state machine belong together. Nothing here touches a file.
 //!
-//! Consensus asks the same once it has opened both, since a program that embeds a node makes no plan.
+//! `raft` repeats this check once it has opened both files, because a program that embeds a node makes no
+//! plan.
 
 use super::stored_log::after;
 use crate::config::values::Backend;
@@ -8,15 +9,16 @@ use crate::migration::detect::start_problem::LogMismatch;
 use crate::model::log_records::NodeIdentity;
 use crate::model::raft_metadata::LogId;
 
-/// What is compared.
+/// The positions and IDs of a Raft log and of a state machine, by which the two are compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogAndState {
-    /// The state machine's last entry.
+    /// The last entry that the state machine has applied.
     pub(crate) applied: Option<LogId>,
-    /// Whether the state machine has neither applied an entry nor holds a key.
+    /// Whether the state machine has applied no entry and holds no key.
     pub(crate) is_state_empty: bool,
     /// The cluster that the state machine names.
     pub(crate) cluster: Option<String>,
+    /// The last entry that was purged from the log.
     pub(crate) purged: Option<LogId>,
     /// The log's first entry that is not purged, if it is known.
     pub(crate) first: Option<LogId>,
@@ -28,7 +30,8 @@ pub(crate) struct LogAndState {
     pub(crate) installing: Option<LogId>,
     /// The identity that the log records.
     pub(crate) identity: Option<NodeIdentity>,
-    /// See [`first_differing`](super::last_writes::first_differing).
+    /// An applied entry whose write the state machine does not hold: see
+    /// [`first_differing`](super::last_writes::first_differing).
     pub(crate) differing_entry: Option<LogId>,
 }
 
@@ -77,8 +80,9 @@ impl LogAndState {
         None
     }
 
-    /// The clusters may differ while either id is unknown, and while the state machine has yet to
-    /// apply the entry that renames its cluster (see [`NodeIdentity::since`]).
+    /// Compares the cluster IDs of the two files. They may differ while either ID is unknown, and while
+    /// the state machine has yet to apply the entry that renames its cluster (see
+    /// [`NodeIdentity::since`]).
     pub(crate) fn cluster_mismatch(&self) -> Option<LogMismatch> {
         let identity = self.identity.as_ref().filter(|it| !it.provisional)?;
         let found = self.cluster.as_ref()?;

@@ -1,8 +1,9 @@
-//! Finds the ttls that must not outlive a run of the legacy program on Aspen's database.
+//! Finds the TTLs that became invalid while the legacy program ran on Aspen's database.
 //!
-//! A put without a ttl makes its key permanent. The legacy program does not know the table of ttls, so
-//! it leaves the old one, which would remove the value that it has confirmed. Its log says which keys
-//! it wrote. Where that log was purged, a key that lives too long is better than one that is lost.
+//! A put without a TTL makes its key permanent. But the legacy program does not know the table of TTLs,
+//! so its put leaves the key's old TTL in place, and that TTL would later remove an acknowledged value.
+//! The legacy program's Raft log says which keys it wrote. Where that log was purged, every TTL that may
+//! be affected counts as stale: a key that lives too long is better than a key that is lost.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::model::checksum::{CHECKSUM, RowChecksum};
 use crate::model::entry::Payload;
 use crate::rows::metadata::Metadata;
 
-/// The keys of `state` with a ttl that the legacy program, whose `log` this is, may have written since.
+/// The keys in `state` that the legacy program may have written after their TTL was set. `log` is the
+/// legacy program's Raft log.
 pub(crate) fn find(
     state: &Source,
     metadata: &Metadata,
@@ -24,7 +26,8 @@ pub(crate) fn find(
     if ttls.is_empty() {
         return Ok(Vec::new());
     }
-    // Only Aspen moves the checksum along. Up to its position, the ttls are right.
+    // Only Aspen updates the row checksum, so its position is the last entry that Aspen applied. Up to
+    // that entry, the TTLs are right.
     let checksum = metadata.records.get(CHECKSUM);
     let aspens_last = checksum.and_then(|record| RowChecksum::position_in(record));
     let is_later = |index: u64, ttl_index: u64| index >= after(aspens_last) && index > ttl_index;
@@ -37,7 +40,7 @@ pub(crate) fn find(
     }
     log.for_each_entry(after(aspens_last), |entry| {
         let index = entry.log_id.index;
-        // The node itself applies the later entries, ttls included.
+        // Entries that are not applied yet do not count: this node will apply them, and update the TTLs.
         if index >= after(metadata.last_applied) {
             return;
         }

@@ -1,11 +1,14 @@
-//! A Raft log as its file holds it, legacy or not, for the checks before a start changes anything.
+//! Reads a Raft log from its file, legacy or not, for the checks that run before a start changes
+//! anything.
 //!
-//! It also finds the two faults by which a legacy node leaves a log that Raft cannot run on:
+//! It also detects the two bugs by which a legacy node leaves a log that is *out of order*, which Raft
+//! cannot run on:
 //!
-//! - On redb, its snapshot records the position shifted by one byte: term 256 t + 1, node 256 n,
-//!   index 256 i. At the next start that position seems to be the newest. The node returns to the
-//!   snapshot, loses all later writes, and goes on from that index in its true, lower term.
-//! - After a change of its backend it begins a new log, and with it the terms begin again.
+//! - On redb, a legacy node records the position of its snapshot shifted by one byte: term t becomes 256
+//!   t + 1, node n becomes 256 n, and index i becomes 256 i. At the next start, that position seems to be
+//!   the newest. The node returns to the snapshot, loses all later writes, and goes on from the shifted
+//!   index in its true, lower term.
+//! - After a change of its backend, a legacy node begins a new log, and so its terms begin again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +33,7 @@ const SHORT_LOG_BYTES: u64 = 32 << 20;
 /// A log that is open for reading, and not locked.
 pub(crate) struct StoredLog {
     source: Source,
-    /// Its metadata.
+    /// The records of the log's metadata table, by name.
     pub(crate) records: BTreeMap<String, Vec<u8>>,
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
@@ -43,11 +46,12 @@ pub(crate) struct StoredLog {
 /// Why Raft cannot run on a log and its state machine as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InvalidLogState {
-    /// The state machine's last entry. Only that and the entries after it are of use.
+    /// The last entry that the state machine has applied. A repaired log begins after this entry.
     pub(crate) applied: LogId,
     /// The position of the snapshot to which the legacy node returned, if that is the cause.
     pub(crate) shifted: Option<LogId>,
-    /// The only member. If there are others, a new order would let this node pass for up to date.
+    /// The node's ID if it is the cluster's only member; otherwise `None`. Only the log of a single node
+    /// can be put in order: on a member, the raised terms would let the node pass for up to date.
     pub(crate) alone: Option<u64>,
 }
 
@@ -83,9 +87,10 @@ impl StoredLog {
         self.source.identity().is_legacy()
     }
 
-    /// Verifies all pages of a short log that Aspen has closed. Raft reads scattered entries at its
-    /// start, so corruption would otherwise end one start and not another. Any other log is verified when
-    /// it is taken over or recovered.
+    /// Verifies all page checksums of a short log that Aspen has closed cleanly. Raft reads only
+    /// scattered entries when it starts, so without this check the same corruption could fail one start
+    /// and not the next. A legacy log is verified when it is taken over, and a log that was not closed is
+    /// verified when redb recovers it. A long log is not verified here.
     pub(crate) fn verify_if_short(&mut self) -> Result<(), SourceError> {
         let file = self.source.identity();
         if file.is_legacy() || !file.closed_cleanly || file.length > SHORT_LOG_BYTES {
@@ -99,12 +104,13 @@ impl StoredLog {
         self.source.commit()
     }
 
-    /// The mark of a write-ahead log that may hold further entries.
+    /// The mark that identifies the log's write-ahead log, which may hold further entries. `None` after a
+    /// clean close.
     pub(crate) fn wal_mark(&self) -> Option<&[u8]> {
         self.records.get(WAL_MARK).map(Vec::as_slice)
     }
 
-    /// Whether no node has voted or stored an entry in it.
+    /// Whether the log has neither a vote nor an entry.
     pub(crate) fn is_unused(&self) -> bool {
         self.vote.is_none() && self.first.is_none()
     }
@@ -130,7 +136,8 @@ impl StoredLog {
         self.purged == applied || applied.is_some_and(has)
     }
 
-    /// The members according to the last entry that names any, applied or not.
+    /// The latest membership: that of the last membership entry that is not applied yet, or else the one
+    /// in the state machine's metadata `state`.
     pub(crate) fn membership(&self, state: &Metadata) -> Result<Membership, MigrationError> {
         let mut found = state.membership.clone().unwrap_or_default().membership;
         self.for_each_entry(after(state.last_applied), |entry| {
@@ -145,7 +152,8 @@ impl StoredLog {
         raft_metadata::membership(self.records.get(COMMITTED_MEMBERSHIP)?).ok()
     }
 
-    /// The latest members, committed or not, if the log alone tells. Reads all entries.
+    /// The latest membership, committed or not, that the log knows without the state machine. Reads all
+    /// entries.
     pub(crate) fn latest_members(&self) -> Result<Option<Membership>, MigrationError> {
         let mut latest = self.committed_members().map(|stored| stored.membership);
         self.for_each_entry(after(self.purged), |entry| {
@@ -171,14 +179,16 @@ impl StoredLog {
         decoded
     }
 
-    /// Whether a position is lower than the one before it, or the vote is older than the log.
+    /// Whether the log is out of order: its purged, first and last log IDs do not ascend, or the term of
+    /// its vote is lower than that of its last entry.
     pub(crate) fn is_inverted(&self) -> bool {
         let positions = [self.purged, self.first, self.last];
         let voted = self.vote.map_or(0, |vote| vote.term);
         !positions.iter().flatten().is_sorted() || self.last.is_some_and(|it| voted < it.term)
     }
 
-    /// What is wrong with the order of this log and of `state`, if anything.
+    /// Describes the problem if this log is out of order, or if a legacy node has left a shifted position
+    /// in the log or in the state machine's metadata `state`. Otherwise `None`.
     pub(crate) fn invalid_state(
         &self,
         state: &Metadata,
@@ -191,7 +201,8 @@ impl StoredLog {
         };
         let mut positions = [state.last_applied, self.purged].into_iter().flatten();
         let shifted = positions.find(is_shifted);
-        // A log that was put in order keeps the shifted position, and is no legacy log any more.
+        // A shifted position counts only in a legacy log: a log that was put in order keeps that
+        // position.
         let is_wrong = self.is_inverted() || shifted.is_some() && self.is_legacy();
         let Some(applied) = state.last_applied.filter(|_| is_wrong) else {
             return Ok(None);
@@ -233,7 +244,7 @@ pub(crate) fn after(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index.saturating_add(1))
 }
 
-/// The log's metadata, as the new log must hold it.
+/// Reads the log's metadata records, converted to the form in which the current format stores them.
 pub(crate) fn read_records(source: &Source) -> Result<BTreeMap<String, Vec<u8>>, MigrationError> {
     let mut records = BTreeMap::new();
     for (name, bytes) in source.log_records()? {

@@ -1,6 +1,8 @@
-//! Whether the settings make the node the member that its data says. Nothing here touches a file.
+//! Checks that the node's ID and initial members in the settings agree with its data. Nothing here
+//! touches a file.
 //!
-//! Consensus asks the same once it has opened the log, since a program that embeds a node makes no plan.
+//! `raft` repeats these checks once it has opened the log, because a program that embeds a node makes no
+//! plan.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +13,8 @@ use crate::model::limits::MAX_VOTERS;
 use crate::model::log_records::NodeIdentity;
 use crate::model::raft_metadata::Membership;
 
-/// Checks the initial members of the cluster that `node` is to form. Without any, it forms one alone.
+/// Checks the initial members of the cluster that `node` is to bootstrap. If none are configured, the
+/// node bootstraps a cluster of its own.
 pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
     if node.members.len() > MAX_VOTERS {
         return Err(StartProblem::TooManyInitial);
@@ -22,7 +25,8 @@ pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
     Ok(())
 }
 
-/// Refuses data of another node than `id`. `membership` counts only if no identity is `recorded`.
+/// Refuses data that does not belong to node `id`. The identity that is `recorded` in the log decides. If
+/// there is none, `id` must be in `membership`, unless that is empty.
 pub(crate) fn check_owner(
     recorded: Option<&NodeIdentity>,
     membership: &Membership,

@@ -1,4 +1,8 @@
-//! The plan of a start: a pure function from the facts to steps and problems.
+//! Makes the plan of a start: a pure function from the facts to steps, warnings and problems.
+//!
+//! Nothing here touches a file. Problems are collected in the plan, so that the operator sees them
+//! together. But a problem that hides which files hold the data ends the planning early, and the plan
+//! then has no steps.
 //!
 //! - `steps` lists the steps.
 //! - `torn_commits` decides whether the commit before a torn one may be used.
@@ -32,7 +36,7 @@ pub(super) fn plan(request: &StartRequest<'_>, facts: StartFacts) -> StartPlan {
     plan
 }
 
-/// Fails with a problem that hides which files hold the data.
+/// Fills in `plan`. Returns an error only for a problem that hides which files hold the data.
 fn plan_all(
     request: &StartRequest<'_>,
     facts: StartFacts,
@@ -56,7 +60,7 @@ fn plan_all(
     } = data?;
     let contents = match contents {
         Ok(contents) => Some(contents),
-        // The step that needs the file reports why it cannot be read.
+        // Without a node, plan on: the step that needs the file will report why it cannot be read.
         Err(_) if request.node.is_none() => None,
         Err(error) if request.caller == PlanCaller::DryRunWhileRunning => {
             plan.refuse(error, request.caller);
@@ -110,8 +114,9 @@ fn plan_all(
     Ok(())
 }
 
-/// The writes since a live migration began are only in the log that it has made. A legacy log is taken
-/// over before the marker is made.
+/// Refuses the start if the Raft log of an unfinished live migration is missing or was replaced. The
+/// writes since that migration began are only in that log. A legacy log is taken over before the marker
+/// is made, so a legacy log beside the marker must have been put there later.
 fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), StartProblem> {
     let Some(live) = &directory.live_migration else {
         return Ok(());
@@ -125,7 +130,9 @@ fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), Start
     }
 }
 
-/// A file that storage opens in place is recovered by redb, and must then fit the other file like any.
+/// Decides whether a file that is to be converted or taken over may be read at the commit before its torn
+/// last one. A file that the node opens in place needs no such decision: redb recovers it, and the usual
+/// comparison of log and state machine applies.
 fn check_torn_commits(
     caller: PlanCaller,
     files: &DataFiles,

@@ -9,13 +9,14 @@
 //! | is missing or empty | some | is refused if the node is alone, unless `start-empty` exists |
 //! | is missing or empty | none | is empty |
 //!
-//! A member of a cluster may start empty: the others have its data, and bar it if they knew it. That
-//! does not hold beside the files of a legacy node: all members may have the same wrong directory.
-//! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
+//! A member of a cluster may start empty: the other members have its data, and they fence it if they knew
+//! it before. That exception does not apply if the files of a legacy node are nearby, because all members
+//! may have been given the same wrong directory. A legacy node's log alone is no reason to start either,
+//! because that node may have kept its state machine elsewhere.
 //!
-//! The evidence is files near the directory (`prior_data`), and what the machine shows (`host_evidence`).
-//! With the latter, an empty member only waits for a leader: members whose disks are all missing
-//! would otherwise found an empty cluster.
+//! The signs of data are files near the directory (`prior_data`), and files elsewhere on the machine
+//! (`host_evidence`). If the machine has such signs, an empty member only waits for a leader. Otherwise,
+//! members whose disks are all missing would bootstrap an empty cluster.
 
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
@@ -29,10 +30,10 @@ use crate::migration::detect::plan::{InitialState, StartPlan, StartWarning};
 use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::migration::detect::start_problem::{NodeFiles, StartProblem};
 
-/// The id with which a single node usually runs.
+/// The ID with which a single node usually runs.
 const FIRST_ID: u64 = 1;
 
-/// What is compared.
+/// The settings and the facts from the disk that the checks compare.
 pub(super) struct NodeChecks<'a> {
     pub(super) request: &'a StartRequest<'a>,
     pub(super) config: &'a LoadedConfig,
@@ -43,7 +44,7 @@ pub(super) struct NodeChecks<'a> {
 }
 
 impl NodeChecks<'_> {
-    /// How a node without a state machine begins: the table above.
+    /// Decides how a node without a state machine begins, by the table in this module's documentation.
     pub(super) fn initial_state(
         &self,
         missing_state: MissingStateFacts,
@@ -53,7 +54,7 @@ impl NodeChecks<'_> {
             Backend::Redb => missing_state.dir.redb(),
             Backend::Sqlite | Backend::Memory => missing_state.dir.sqlite(),
         };
-        // A legacy node in memory has stored no data.
+        // A legacy node on the memory backend has stored no data, so none can be missing.
         let is_legacy = self.directory.is_legacy && backend != Backend::Memory;
         if let Some(log) = &self.contents.log {
             if is_legacy && self.files.has_legacy_log() && !self.directory.has_start_empty {
@@ -90,11 +91,12 @@ impl NodeChecks<'_> {
         })
     }
 
-    /// Adds all other problems and warnings to `plan`.
+    /// Makes all checks except [`Self::initial_state`], and adds their problems and warnings to `plan`.
     pub(super) fn run(&self, plan: &mut StartPlan) {
         let mut peer = self.node.members.get(&self.node.id).cloned();
         match (self.check_id(), self.contents.unadopted()) {
-            // That explains whatever else is wrong with the log.
+            // The log belongs to another node. That explains any other problem with the log, so stop
+            // here.
             (Err(error @ StartProblem::OtherNode { .. }), _) => {
                 plan.errors.push(error);
                 return;
@@ -151,10 +153,12 @@ impl NodeChecks<'_> {
         }
     }
 
-    /// The node has no cluster, and its settings name no other node.
+    /// Decides whether a node that has no cluster, and whose settings name no other node, bootstraps a
+    /// cluster of its own.
     ///
-    /// A legacy node without a cluster waited for `/init` or for a leader, and its files cannot tell for
-    /// which. Other nodes may count it as a voter, so only the first id begins to take writes alone.
+    /// A legacy node without a cluster was waiting either for `/init` or for a leader, and its files do
+    /// not tell which. Other nodes may count it as a voter. So such a node takes writes alone only if its
+    /// ID is [`FIRST_ID`]; with any other ID, it waits for a leader.
     fn check_single_node_bootstrap(&self, plan: &mut StartPlan) {
         let has_legacy_files = self.directory.is_legacy && self.contents.log.is_some();
         if let Some(setting) = &self.config.legacy().discovery {
@@ -167,7 +171,9 @@ impl NodeChecks<'_> {
         }
     }
 
-    /// The files of a legacy node that never had a cluster are empty, although they were upgraded.
+    /// Makes an empty initial member wait for a leader if its machine shows that it had data. A legacy
+    /// node is exempt: if it never had a cluster, its files are empty even though the upgrade has left
+    /// such signs.
     fn check_initial_member(&self, plan: &mut StartPlan) {
         let directory = self.directory;
         if !directory.host.is_empty() && !directory.is_legacy && !directory.has_start_empty {
@@ -177,7 +183,7 @@ impl NodeChecks<'_> {
         }
     }
 
-    /// Compares the log with the state machine. Peers are to reach the node at `peer`.
+    /// Compares the log with the state machine. `peer` is this node's peer address, for the advice.
     fn check_log(&self, peer: Option<String>, plan: &mut StartPlan) {
         let files = self.node_files();
         let Some(log) = &self.contents.log else {
@@ -210,8 +216,10 @@ impl NodeChecks<'_> {
         }
     }
 
-    /// Legacy data has no cluster id, and may be the operator's only copy. A member starts on such
-    /// data without its log, but is fenced.
+    /// Decides whether a missing Raft log prevents the start. A member whose state machine has a cluster
+    /// ID is refused. Legacy data has no cluster ID, and may be the operator's only copy, so a member
+    /// starts on it without its log, but is fenced. The exception is unmigrated data in a legacy node's
+    /// own directory: that node may have kept its log elsewhere.
     fn missing_log(&self, files: &NodeFiles) -> Option<StartProblem> {
         let state = &self.contents.state;
         if state.cluster.is_some() {

@@ -1,8 +1,12 @@
-//! The legacy release never dialled the addresses in its membership. They are free text: usually the
-//! HTTP address, else a label or the address of the actors. Aspen dials them, unless
-//! `cluster.initial_members` names others.
+//! Checks that the members can reach each other at the addresses in a legacy membership, and suggests
+//! settings if they cannot.
 //!
-//! The suggested addresses depend on the membership alone, so members that agree on it print one list.
+//! The legacy release never dialled those addresses. They are free text: usually the HTTP address,
+//! otherwise a label or the address of the legacy node's actor server. Aspen dials them, unless
+//! `cluster.initial_members` names other addresses.
+//!
+//! The suggested addresses depend on the membership alone, so all members that agree on the membership
+//! print the same list.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,11 +16,12 @@ use crate::input::address;
 use crate::migration::detect::start_problem::{PeerAdvice, SuggestedAddresses};
 use crate::model::raft_metadata::Membership;
 
-/// The suggested ports. Members that share a host add their id less one, so that a node's ports are the
-/// same in the list of a member that has missed a change.
+/// The suggested ports. Members that share a host add their ID minus one. A node's ports then depend only
+/// on its ID, and are the same in the list of a member that has missed a membership change.
 const PEER_PORT: u16 = 7000;
 const HTTP_PORT: u16 = 8080;
-/// If an id is higher, members that share a host are numbered in order instead.
+/// If a member on a shared host has a higher ID than this, the members on that host are numbered
+/// consecutively instead.
 const MAX_ID_IN_PORT: u64 = 1000;
 
 /// Whether the members can reach each other.
@@ -28,7 +33,7 @@ pub(super) enum PeerAddresses {
     Unusable(PeerAdvice),
 }
 
-/// A host and a port, as far as a stored text has them.
+/// The host and the port of a stored address. Either may be missing, because the address is free text.
 struct Stored<'a> {
     host: Option<&'a str>,
     port: Option<u16>,
@@ -78,7 +83,7 @@ pub(super) fn check(config: &LoadedConfig, is_legacy: bool, members: &Membership
     let is_listening = own.port == Some(listen.port()) && (is_local || !listen.ip().is_loopback());
     let is_http = own.port == Some(config.settings.http.listen.port());
     let is_address = address::is_address(stored);
-    // Without a sign of the legacy program, the address may lead here through a forwarded port.
+    // If no legacy node has run here, accept another port than the listening one: it may be forwarded.
     if is_address && (is_listening || !is_http && !is_legacy) {
         return PeerAddresses::Usable;
     }
@@ -110,7 +115,8 @@ fn listen_address(peer: &str) -> SocketAddr {
     )
 }
 
-/// The peer address and the HTTP address of each member.
+/// Suggests a peer address and an HTTP address for each member. A stored port becomes the peer port if
+/// `keeps_stored` is set, and otherwise the HTTP port.
 fn suggest(members: &Membership, keeps_stored: bool) -> BTreeMap<u64, SuggestedAddresses> {
     let host_of = |id: &u64| match Stored::of(&members.nodes[id].addr).host {
         Some(host) => host.to_owned(),

@@ -1,4 +1,5 @@
-//! Whether the data is that of the cluster in the node's record. Nothing here touches a file.
+//! Checks that the data belongs to the cluster in the node's `ClusterRecord`, which is kept outside the
+//! data directory. Nothing here touches a file.
 //!
 //! | the data directory has | a start |
 //! |---|---|
@@ -11,8 +12,9 @@
 //! | a cluster that has added this node, with `cluster.join` | changes the record |
 //! | another cluster | is refused |
 //!
-//! A command's consent is read from the data that it leaves. So the commands need not find the record,
-//! which they could not do for every unit or container.
+//! A start recognizes a deliberate change of cluster by the data that `restore`, `new-cluster` or `join`
+//! has left. So those commands need not update the record, which they could not find for every unit or
+//! container.
 
 use crate::config::cluster_record::ClusterRecord;
 use crate::migration::detect::facts::DirectoryFacts;
@@ -20,7 +22,7 @@ use crate::migration::detect::facts::contents::FileContents;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::{ForeignData, StartProblem};
 
-/// Returns the new record, if it has to change.
+/// Applies the table in this module's documentation. Returns the new record, if the record has to change.
 pub(super) fn check(
     directory: &DirectoryFacts,
     contents: &FileContents,
@@ -74,7 +76,7 @@ pub(super) fn check(
             let was_added = node.join && contents.applied_members().nodes.len() > 1;
             found == recorded || record.former.contains(found) || was_added
         }
-        // Legacy data has no ID. A node that has begun to form a new cluster has none either.
+        // Legacy data has no cluster ID. A node that has begun to form a new cluster has none either.
         (None, Some(_)) => identity.is_none() || applied.is_some() || directory.is_legacy,
     };
     if !(is_prepared || is_own && is_mounted) {

@@ -1,4 +1,5 @@
-//! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
+//! Lists the steps of a start. The documentation of `migration` explains their order. Nothing here
+//! touches a file.
 
 use crate::config::values::MigrationMode;
 use crate::fs::names::{self, DataDir};
@@ -12,7 +13,7 @@ use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 
-/// `contents` is `None` if the files cannot be read.
+/// All steps of the start, in order. `contents` is `None` if the files cannot be read.
 pub(super) fn list(
     request: &StartRequest<'_>,
     directory: &DirectoryFacts,
@@ -49,14 +50,15 @@ pub(super) fn list(
     steps
 }
 
-/// Whether the start after `new-cluster` has yet to skip ahead in the log. The copy of a live migration
-/// needs a log without a gap.
+/// Whether this is the start after `new-cluster`, which has yet to skip ahead in the log. Such a start
+/// does not migrate live, because the copy of a live migration needs a log without a gap.
 fn skips_ahead(contents: &FileContents) -> bool {
     let purged = contents.log.as_ref().and_then(|log| log.with_state.purged);
     contents.identity().and_then(|it| it.since) > purged.map(|purged| purged.index)
 }
 
-/// The steps of a live migration that has failed. It may have published its copy.
+/// The steps of another attempt at a live migration. The failed attempt may have published its copy, and
+/// then only the steps after the commit point are left.
 pub(crate) fn of_retry(
     dir: &DataDir,
     mut files: DataFiles,
@@ -75,8 +77,8 @@ pub(crate) fn of_retry(
     steps
 }
 
-/// After these steps, all files have their usual names. Each rename leaves a directory from which the
-/// next start comes to the same choice.
+/// The steps that remove leftovers and give all files their usual names. The renames are ordered so that,
+/// if the process is killed between two of them, the next start chooses the same files.
 fn tidy(dir: &DataDir, files: &DataFiles) -> Vec<StartStep> {
     let mut steps = Vec::new();
     if files.has_retired_source {
@@ -101,7 +103,7 @@ fn tidy(dir: &DataDir, files: &DataFiles) -> Vec<StartStep> {
     steps
 }
 
-/// The steps of a start that serves only when all is done.
+/// The steps of a start without a live migration, which all run before the node serves.
 fn prepare_storage(
     dir: &DataDir,
     files: &DataFiles,
@@ -121,7 +123,7 @@ fn prepare_storage(
     if has_log && !files.converts() {
         steps.push(StartStep::CheckLogReplaceable);
     }
-    // Once the log is taken over, nothing shows that the legacy program has run.
+    // Clear the TTLs first: once the log is taken over, nothing shows that the legacy program has run.
     if !contents.stale_ttls.is_empty() && files.database().is_some() {
         steps.push(StartStep::ClearStaleTtls(contents.stale_ttls.clone()));
     }
@@ -137,7 +139,8 @@ fn prepare_storage(
         _ => {}
     }
     if let Some(target) = target {
-        // A conversion includes the steps below, because its commit point lies between them.
+        // A conversion does the steps below itself, because its commit point lies between them: it takes
+        // the log over before that point, and finishes the migration after it.
         steps.push(StartStep::Convert(source(files, contents, target)));
         return steps;
     }
