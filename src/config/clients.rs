@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::SettingsConflict;
-use super::sections::HttpSection;
+use super::settings::HttpSection;
 
 pub(super) const TABLE: &str = "http.clients";
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::sections::{ClusterSection, Settings};
+use super::settings::{ClusterSection, Settings};
 use super::{SettingsConflict, clients};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats

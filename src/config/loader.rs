@@ -8,7 +8,7 @@ use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
-use super::sections::Settings;
+use super::settings::Settings;
 use super::sources::credentials::credential_prefixes;
 use super::sources::fragments::{self, ConfigSource, Fragment, Origin};
 use super::sources::legacy::LegacyFlags;

@@ -10,7 +10,7 @@
 //! - `legacy_unit` reads the settings of a legacy unit by that release's rules.
 //! - `cross_key_checks` and `clients` find conflicts between values.
 //! - `loader` runs these steps.
-//! - `sections` and `values` have the types that the rest of the program sees.
+//! - `settings` and `values` have the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file, and sets keys there.
 //! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
 //! - `cluster_record` says which cluster a node belongs to, and `backup_origins` which node each
@@ -41,7 +41,7 @@ mod loader;
 pub(crate) mod log_filter;
 mod report;
 pub(crate) mod rewrite;
-pub(crate) mod sections;
+pub(crate) mod settings;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -58,7 +58,7 @@ pub(crate) use self::keys::keys_and_defaults;
 use self::keys::value_types::Diagnostic;
 use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
-use self::sections::Settings;
+use self::settings::Settings;
 pub(crate) use self::sources::credentials::{
     CREDENTIAL_STORES, CredentialUpdate, credential_update_file,
 };

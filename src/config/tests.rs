@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::sections::MemberSection;
+use super::settings::MemberSection;
 use super::sources::fragments::ConfigSource;
 use super::values::{Backend, BackupKind, LogFormat, Secret, Verify};
 use super::*;

@@ -22,6 +22,9 @@ pub(crate) const PEER_INCARNATIONS: &str = "met";
 /// It may be missing or out of date.
 pub(crate) const COMMITTED_MEMBERSHIP: &str = "committed_membership";
 
+/// Key of the record of the recovery that has begun this cluster, as JSON.
+pub(crate) const RECOVERY: &str = "recovery";
+
 /// Key of the cause of corruption in the state machine: text, empty while the node is intact.
 pub(crate) const CORRUPTION: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.

@@ -10,11 +10,12 @@ use std::sync::mpsc;
 
 use crate::fs::durable;
 use crate::model::entry::{Entry, Payload, Request, Vote};
+use crate::model::log_records::RECOVERY;
 use crate::model::raft_metadata::LogId;
 use crate::os::exit::Exit;
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::records::{self, NodeIdentity};
-use crate::raft::identity::recovery_record::{RECOVERY, RecoveryRecord};
+use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::start::cluster_formation::initial_membership;
 use crate::raft::start_error::StartError;
 use crate::raft_log::{Done, Log, LogError};

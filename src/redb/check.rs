@@ -116,7 +116,7 @@ impl Trees<'_> {
     /// corrupt page, and tell a torn commit from other corruption.
     fn verify_in_key_order(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
-        self.overlay.read_ahead(&AtomicBool::new(false));
+        self.overlay.read_ahead();
         let Some(page) = self.first_corrupt_page(&header, &commit)? else {
             return Ok(());
         };

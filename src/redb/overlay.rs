@@ -172,20 +172,17 @@ impl ReadOnlyOverlay {
         Ok(())
     }
 
-    /// Makes the kernel read the whole source sequentially into its cache, until `finished` or the
+    /// Makes the kernel read the whole source sequentially into its cache, until the
     /// stop flag is set. A walk visits pages in key order, which is random on disk: with a cold
     /// cache, reading ahead makes the integrity check many times faster. Does nothing if the source
     /// does not fit into memory, because its later pages would evict the earlier ones.
-    pub(crate) fn read_ahead(&self, finished: &AtomicBool) {
+    pub(crate) fn read_ahead(&self) {
         let length = self.length();
         if !self.fits_into_memory() {
             return;
         }
         let mut at = 0;
-        while at < length
-            && !finished.load(Ordering::Relaxed)
-            && !self.0.stop.load(Ordering::Relaxed)
-        {
+        while at < length && !self.0.stop.load(Ordering::Relaxed) {
             durable::read_ahead(&self.0.source, at, READ_AHEAD_BYTES);
             at += READ_AHEAD_BYTES;
             throttle::rest();
@@ -273,36 +270,6 @@ fn read_ahead_ranges(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)
 
 fn to_usize(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(io::Error::other)
-}
-
-impl redb2::StorageBackend for ReadOnlyOverlay {
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.length())
-    }
-
-    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        // `len` may come from a corrupt page. Do not allocate more bytes than the file has.
-        if len as u64 > self.length() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let mut out = Vec::new();
-        buffer::resize(&mut out, len)?;
-        self.read_page(offset, &mut out)?;
-        Ok(out)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.set_length(len);
-        Ok(())
-    }
-
-    fn sync_data(&self, _eventual: bool) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.write_at(offset, data)
-    }
 }
 
 impl redb::StorageBackend for ReadOnlyOverlay {
@@ -425,16 +392,12 @@ mod tests {
     }
 
     #[test]
-    fn both_releases_of_redb_read_what_they_wrote_and_find_the_length_that_they_set() {
+    fn redb_reads_what_it_wrote_and_finds_the_length_that_it_set() {
         let overlay = ReadOnlyOverlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
-        redb2::StorageBackend::set_len(&overlay, 3).unwrap();
-        redb2::StorageBackend::write(&overlay, 0, &[2]).unwrap();
-        let found = redb2::StorageBackend::read(&overlay, 0, 3).unwrap();
-        assert_eq!(found, [2, 0, 0]);
         let mut found = [9; 4];
         redb::StorageBackend::set_len(&overlay, 4).unwrap();
         redb::StorageBackend::write(&overlay, 1, &[4]).unwrap();
         redb::StorageBackend::read(&overlay, 0, &mut found).unwrap();
-        assert_eq!(found, [2, 4, 0, 0]);
+        assert_eq!(found, [0, 4, 0, 0]);
     }
 }

@@ -121,12 +121,12 @@ impl RedbReader {
         Ok(self.table(table, ["&str", "&str"])?.salvage(&mut take))
     }
 
-    pub(crate) fn tables(&self) -> Result<Vec<Table>, RedbError> {
+    pub(crate) fn tables(&self) -> Vec<Table> {
         let tables = self.0.iter().map(|(name, table)| Table {
             name: name.clone(),
             rows: table.rows(),
         });
-        Ok(tables.collect())
+        tables.collect()
     }
 
     /// All rows of a `&str` to `&[u8]` table. Fails if they exceed the limit for metadata.

@@ -106,10 +106,8 @@ pub enum TreeError {
 pub enum Scope {
     /// All of it.
     Everything,
-    /// What redb reads to open a file and to list its tables: all but the rows
-    /// of the user's tables.
-    Tables,
-    /// Like `Tables`, plus the root page of each table. Use it for a file that only Aspen writes.
+    /// What redb reads to open a file and to list its tables, and the root page of each table. Use it for
+    /// a file that only Aspen writes.
     /// It also limits the number of trees: if the pages are malformed, redb 4.6.0 may read the
     /// whole file once for each tree before it notices.
     OwnTables,

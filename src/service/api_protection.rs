@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::sections::HttpSection;
+use crate::config::settings::HttpSection;
 use crate::config::values::Secret;
 use crate::http::ListenerAccess;
 use crate::protocol::member_settings::{ApiProtection, RoleSummary, TokenDigest, hash_of_rights};

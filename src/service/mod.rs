@@ -54,7 +54,7 @@ pub(crate) use self::start_checks::dry_run_result::DryRunResult;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
 use crate::config::LoadedConfig;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Backend;
 use crate::fs::names::DataDir;
 use crate::http::AppState;

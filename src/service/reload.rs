@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{NodeArguments, api_protection, own_credentials};
 use crate::config::LoadedConfig;
-use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Settings};
+use crate::config::settings::{ClusterSection, HttpSection, MigrationSection, Settings};
 use crate::config::values::Protection;
 use crate::fs::{durable, names};
 use crate::http::ListenerAccess;

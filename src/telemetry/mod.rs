@@ -21,7 +21,7 @@ pub(crate) mod storage_failure;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
-use crate::config::sections::LogSection;
+use crate::config::settings::LogSection;
 use crate::config::values::LogFormat;
 use crate::os::exit::Exit;
 use crate::os::panics;

@@ -33,7 +33,7 @@ fn names() -> Vec<Vec<String>> {
     let dir = DataDir::new("");
     let text = |path: &PathBuf| path.to_str().unwrap().to_owned();
     let defined = DEFINED.lines().filter_map(|line| {
-        let (_, name) = line.strip_prefix("pub const ")?.split_once(": &str = \"")?;
+        let (_, name) = line.split_once("const ")?.1.split_once(": &str = \"")?;
         name.strip_suffix("\";")
     });
     // A constant that begins with a dot is a suffix, not a name.

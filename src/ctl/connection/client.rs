@@ -16,7 +16,7 @@ use super::endpoints::{self, Endpoints};
 use super::refusal_kind::RefusalKind;
 use super::tls::{self, AnyCertificate, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::ctl::error::{CtlError, EndpointFailure};
 use crate::ctl::{ConnectionOptions, output};

@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
 use super::token::{self, ReadEnvironment};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::config::{self, ConfigError};
 use crate::ctl::ConnectionOptions;

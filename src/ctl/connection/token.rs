@@ -6,7 +6,7 @@ use std::path::Path;
 use aspen_client::internal::token::BearerToken;
 
 use crate::config;
-use crate::config::sections::HttpSection;
+use crate::config::settings::HttpSection;
 use crate::config::values::Secret;
 use crate::ctl::error::CtlError;
 use crate::input::invisible::Invisible;

@@ -19,7 +19,7 @@ use super::read_text;
 use super::service::{PackagedService, SERVICE_USER, drop_ins, environment};
 use super::systemd::{UnitFacts, systemctl};
 use crate::config::rewrite::{NewSetting, with_settings};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable::{self, system_files, system_files::FileOwner};

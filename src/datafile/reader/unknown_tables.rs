@@ -11,7 +11,7 @@ impl Source {
         let Reader::Redb(reader) = &self.reader else {
             return Ok(());
         };
-        let found = reader.tables().map_err(|error| self.corrupt(error))?;
+        let found = reader.tables();
         let wrong_content = |reason| {
             Err(SourceError::WrongContent {
                 path: self.path.clone(),
@@ -45,7 +45,7 @@ impl Source {
     /// How many rows a redb file's table has; 0 if there is no such table, and for a SQLite file.
     pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
         let tables = match &self.reader {
-            Reader::Redb(reader) => reader.tables().map_err(|error| self.corrupt(error))?,
+            Reader::Redb(reader) => reader.tables(),
             Reader::Sqlite(_) => Vec::new(),
         };
         let table = tables.iter().find(|table| table.name == name);

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::refusals;
 use super::rights::{OpenAccess, OpenKeys, Origin, Permission, TokenRole, allows, foreign_key};
-use crate::config::sections::HttpSection;
+use crate::config::settings::HttpSection;
 use crate::config::values::Secret;
 use crate::http::messages::error::{ApiError, Code};
 

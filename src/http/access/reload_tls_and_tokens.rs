@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
-use crate::config::sections::HttpSection;
+use crate::config::settings::HttpSection;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
 #[derive(Clone)]

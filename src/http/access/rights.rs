@@ -3,7 +3,7 @@
 //! A known token has the rights of its [`TokenRole`], wherever it comes from. Any other request has
 //! those that [`OpenAccess`] gives to its [`Origin`]. The tests have the result for every route.
 
-use crate::config::sections::{ClientSection, HttpSection};
+use crate::config::settings::{ClientSection, HttpSection};
 use crate::model::entry::Plain;
 
 pub(super) enum TokenRole {

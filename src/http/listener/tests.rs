@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::config::sections::{ClientTable, HttpSection};
+use crate::config::settings::{ClientTable, HttpSection};
 use crate::config::values::Secret;
 
 /// After this long without an event a test has failed.

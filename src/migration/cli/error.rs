@@ -9,7 +9,7 @@ use crate::os::exit::Exit;
 
 /// A failure to lock a data directory or to convert a file.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum OfflineError {
+pub(crate) enum ConversionError {
     /// A node or another tool holds the lock.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -21,7 +21,7 @@ pub(crate) enum OfflineError {
     NoDirectory(PathBuf),
 }
 
-impl OfflineError {
+impl ConversionError {
     /// The exit code for this error. A run that a signal interrupted has not done its work, so it
     /// exits with [`Exit::TemporaryFailure`], which means "try again".
     #[must_use]
@@ -35,11 +35,11 @@ impl OfflineError {
     }
 }
 
-/// Any error of `aspen-migrate`: an [`OfflineError`], or a refusal of the given source and target.
+/// Any error of `aspen-migrate`: a [`ConversionError`], or a refusal of the given source and target.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ToolError {
     #[error(transparent)]
-    Offline(OfflineError),
+    Conversion(ConversionError),
     #[error(
         "{} holds SQLite already, despite its name, and needs no conversion: start aspen-node \
          with the backend sqlite, and it renames the file",
@@ -66,16 +66,16 @@ pub(super) enum ToolError {
     SnapshotTooLarge { bytes: u64, limit: &'static str },
 }
 
-impl<E: Into<OfflineError>> From<E> for ToolError {
+impl<E: Into<ConversionError>> From<E> for ToolError {
     fn from(error: E) -> Self {
-        Self::Offline(error.into())
+        Self::Conversion(error.into())
     }
 }
 
 impl ToolError {
     pub(super) fn exit(&self) -> Exit {
         match self {
-            Self::Offline(error) => error.exit(),
+            Self::Conversion(error) => error.exit(),
             Self::NamedLikeSqlite(_) | Self::NamedLikeRedb(_) => Exit::Usage,
             Self::AlreadySqlite(_) | Self::SnapshotTooLarge { .. } => Exit::Data,
         }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::MigrateArguments;
-pub(crate) use self::error::OfflineError;
+pub(crate) use self::error::ConversionError;
 use self::error::ToolError;
 use self::output::Output;
 use super::detect::messages::report;
@@ -140,7 +140,7 @@ fn convert_files(
     }
     let dir = durable::parent(target);
     if !durable::is_dir(dir) {
-        return Err(OfflineError::NoDirectory(dir.to_owned()).into());
+        return Err(ConversionError::NoDirectory(dir.to_owned()).into());
     }
     let (target_kind, files_to_retire) = if arguments.for_legacy {
         (rollback_to_legacy::backend_of(target), Vec::new())
@@ -296,7 +296,7 @@ fn retired_later(source: &Path, target: &Path) -> Vec<PathBuf> {
 ///   run there, and the lock on the source file keeps other nodes away.
 /// - The source's directory on a read-only file system, such as a file system snapshot or a disk
 ///   that has failed.
-fn lock_data_directories(source: &Path, target: &Path) -> Result<Vec<LockedDir>, OfflineError> {
+fn lock_data_directories(source: &Path, target: &Path) -> Result<Vec<LockedDir>, ConversionError> {
     let mut dirs: Vec<PathBuf> = [source, target]
         .into_iter()
         .filter(|path| is_in_data_directory(path))

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::error::ToolError;
-use super::{MigrateArguments, OfflineError};
+use super::{ConversionError, MigrateArguments};
 use crate::migration::MigrationError;
 use crate::migration::detect::messages::corruption;
 use crate::migration::history::Record;
@@ -241,7 +241,7 @@ impl<'a> Output<'a> {
     pub(super) fn failure(&self, error: &ToolError) {
         self.finish_bar();
         let message = match error {
-            ToolError::Offline(OfflineError::Migration(error)) => corruption::explain(error),
+            ToolError::Conversion(ConversionError::Migration(error)) => corruption::explain(error),
             error => Chain(error).to_string(),
         };
         if self.arguments.json {
@@ -257,7 +257,7 @@ impl<'a> Output<'a> {
         // The error may quote untrusted text from the source.
         let text = visible_lines(&message);
         let _ = writeln!(std::io::stderr(), "Error: {text}");
-        if let ToolError::Offline(OfflineError::Migration(error)) = error
+        if let ToolError::Conversion(ConversionError::Migration(error)) = error
             && let MigrationError::Target(TargetError::Value { key, .. }) = error
         {
             let _ = writeln!(std::io::stderr(), "       the key is {key:?}");

@@ -218,7 +218,7 @@ pub(crate) fn convert_dry_at(
     commit: CommitChoice,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
-    let surveyed = (|| {
+    let checked = (|| {
         control.observer.event(&MigrationEvent::Opening);
         let mut source = open_source::open(request.source, commit, control)?;
         let planned = request.planned_writes();
@@ -237,7 +237,7 @@ pub(crate) fn convert_dry_at(
         record.verified = Verified::None;
         Ok(record)
     })();
-    surveyed.map_err(|error: MigrationError| error.normalize(request.target, 0))
+    checked.map_err(|error: MigrationError| error.normalize(request.target, 0))
 }
 
 pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationError> {

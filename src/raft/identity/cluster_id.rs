@@ -40,8 +40,8 @@ pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
 
 /// Waits for the cluster's ID and records it. Proposes an ID if this node leads and there is none.
 /// While the cluster has only one member, this function only waits for a second one.
-pub(crate) async fn agree(leader: &Router, machine: &StateMachine) {
-    let (raft, local) = (&leader.context.raft, leader.context.peers.local());
+pub(crate) async fn agree(router: &Router, machine: &StateMachine) {
+    let (raft, local) = (&router.context.raft, router.context.peers.local());
     let mut changes = raft.server_metrics();
     loop {
         let members = changes.borrow_watched().membership_config.clone();
@@ -71,7 +71,7 @@ pub(crate) async fn agree(leader: &Router, machine: &StateMachine) {
                 cluster: local.cluster.agreed_id().unwrap_or_else(new_cluster_id),
                 anew: false,
             };
-            leader.propose_as_leader(name).await;
+            router.propose_as_leader(name).await;
         }
         sleep(POLL_INTERVAL).await;
     }

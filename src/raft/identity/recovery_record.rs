@@ -4,10 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::model::log_records::RECOVERY;
 use crate::raft_log::{Log, LogError};
-
-/// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
-pub(crate) const RECOVERY: &str = "recovery";
 
 /// The record of how a cluster was bootstrapped on the data of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

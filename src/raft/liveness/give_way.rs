@@ -58,7 +58,7 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
     let forming_cluster = &context.shared.run.forming_cluster;
     let earliest_election = vote_lease.earliest_election(election_timeout);
     let hold_time = HOLD_BACK_TIMEOUTS * election_timeout + LONG_HANG;
-    let (mut last_leader, mut next_survey) = (Instant::now(), Instant::now());
+    let (mut last_leader, mut next_round) = (Instant::now(), Instant::now());
     // The term in which this node gave up its leadership; cleared once a later term has a leader.
     let mut gave_way_in = None;
     let mut holds_back = false;
@@ -81,9 +81,9 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
         };
         if !is_suspect || (has_leader && !leads) {
             holds_back = is_suspect;
-        } else if now >= next_survey {
+        } else if now >= next_round {
             let progress = observe::fresh_progress(&context, observe::voters(&context), true).await;
-            next_survey = Instant::now() + stall_timeout(election_timeout) / 2;
+            next_round = Instant::now() + stall_timeout(election_timeout) / 2;
             let better = progress.better_leader();
             holds_back = better.is_some();
             if leads && let Some(successor) = better {

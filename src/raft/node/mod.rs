@@ -505,7 +505,7 @@ fn peer_service(
         settings: SettingsComparison::new(peers.clone(), options.api_protection.clone()),
         raft,
         peers,
-        leader: router.clone(),
+        router: router.clone(),
         receiver: Arc::new(receiver),
         snapshot_files: Arc::clone(snapshot_files),
         vote_lease,

@@ -33,7 +33,7 @@ pub(crate) fn waits_for(local: &LocalNode, members: &RaftMembership, level: u32)
 fn upgrade_needed(members: &[u64]) -> CommandRefusal {
     let members = Vec::from_iter(members.iter().map(|id| format!("node {id}"))).join(" and ");
     CommandRefusal::Refused(format!(
-        "a ttl, or a condition on a batch, needs release 0.3.0 or later on every member; upgrade \
+        "a ttl, or a condition on a batch, needs feature level 1 on every member; upgrade \
          or start {members}, or remove a member that will not come back: aspenctl members remove ID"
     ))
 }

@@ -57,7 +57,7 @@ const CLOSE_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Service {
     pub(crate) raft: Raft,
     pub(crate) peers: Peers,
-    pub(crate) leader: Router,
+    pub(crate) router: Router,
     pub(crate) receiver: Arc<Receiver>,
     pub(crate) snapshot_files: Arc<SnapshotFiles>,
     pub(crate) vote_lease: VoteLease,
@@ -109,7 +109,7 @@ impl StreamingService<Bytes> for Rpc {
                     return Ok(tonic::Response::new(receipts.take_until(closing).boxed()));
                 }
                 APPEND => {
-                    let gate = &service.leader.context.gate;
+                    let gate = &service.router.context.gate;
                     append::receive(&service.raft, service.local(), gate, from, messages)
                 }
                 SNAPSHOT => receive::receive(&service.receiver, from, messages),
@@ -117,13 +117,13 @@ impl StreamingService<Bytes> for Rpc {
                     return Err(Status::failed_precondition("only a member gets a copy"));
                 }
                 READ => {
-                    let response = forwarded_read::respond(&service.leader, messages).await?;
+                    let response = forwarded_read::respond(&service.router, messages).await?;
                     return Ok(tonic::Response::new(
                         futures_util::stream::iter([Ok(response)]).boxed(),
                     ));
                 }
                 COPY => {
-                    let context = &service.leader.context;
+                    let context = &service.router.context;
                     let (machine, corruption) = (
                         Arc::clone(&context.state_machine),
                         &context.shared.corruption,
@@ -229,7 +229,7 @@ impl Service {
         let question = messages.message().await?.unwrap_or_default();
         let with_reach =
             decode(&question).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        single_response(&observe::respond(&self.leader.context, with_reach).await)
+        single_response(&observe::respond(&self.router.context, with_reach).await)
     }
 
     /// Refuses the call if node `from` is not a member. The response has the log index of the
@@ -291,7 +291,7 @@ impl Service {
                 let mut response = self.raft.pre_vote(asked).await.map_err(stopped)?;
                 // Deny the pre-vote while an election may still be decided. Check that after openraft
                 // has answered, because the request may have waited behind a vote request.
-                let round_trip = PRE_VOTE_TIME.of(self.leader.context.election_timeout);
+                let round_trip = PRE_VOTE_TIME.of(self.router.context.election_timeout);
                 if self.votes.is_in_flight(round_trip) {
                     response.vote_granted = false;
                 }
@@ -331,13 +331,13 @@ impl Service {
                 self.write(from, writes.collect(), arrived).await
             }
             Call::WriteAfter(writes) => self.write(from, writes, arrived).await,
-            Call::ReadIndex => read_index(self.leader.read_index(Confirmation::Majority).await),
-            Call::LeaseRead => read_index(self.leader.read_index(Confirmation::Lease).await),
+            Call::ReadIndex => read_index(self.router.read_index(Confirmation::Majority).await),
+            Call::LeaseRead => read_index(self.router.read_index(Confirmation::Lease).await),
             Call::ReadIndexWithVote(vote) => {
-                read_index(self.leader.read_index_for(from, vote).await)
+                read_index(self.router.read_index_for(from, vote).await)
             }
-            Call::LastVote => Ok(PeerResponse::LastVote(self.leader.last_vote())),
-            Call::Disk => Ok(observe::disk_state(&self.leader.context)),
+            Call::LastVote => Ok(PeerResponse::LastVote(self.router.last_vote())),
+            Call::Disk => Ok(observe::disk_state(&self.router.context)),
             Call::DigestsAt(index) => {
                 Ok(PeerResponse::Digests(self.comparison.poll_digests(index)))
             }
@@ -347,7 +347,7 @@ impl Service {
             }
             Call::Condition => Ok(PeerResponse::Condition(self.condition().await)),
             Call::Command(command) => {
-                Ok(PeerResponse::Commanded(self.leader.execute(command).await))
+                Ok(PeerResponse::Commanded(self.router.execute(command).await))
             }
         }
     }
@@ -363,7 +363,7 @@ impl Service {
         if let Some(reason) = requests.find_map(|request| limits::check_request(request).err()) {
             return Err(self.refused(from, &format!("a write that is refused: {reason}")));
         }
-        let results = self.leader.propose_for_others(writes, arrived).await;
+        let results = self.router.propose_for_others(writes, arrived).await;
         Ok(PeerResponse::Written(results))
     }
 

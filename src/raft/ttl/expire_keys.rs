@@ -25,16 +25,16 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// the saved clock advances even if the node is killed soon after each start.
 const SAVE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-pub(crate) fn start(leader: &Router) -> AbortHandle {
-    let leader = leader.clone();
+pub(crate) fn start(router: &Router) -> AbortHandle {
+    let router = router.clone();
     let task = tokio::spawn(async move {
         let mut next_save = (Instant::now(), SAVE_INTERVALS.0);
         loop {
-            leader.context.timers.until_any().await;
+            router.context.timers.until_any().await;
             tokio::select! {
                 biased;
-                () = run_clock(&leader, &mut next_save) => {}
-                () = expire_all(&leader) => {}
+                () = run_clock(&router, &mut next_save) => {}
+                () = expire_all(&router) => {}
             }
         }
     });
@@ -42,24 +42,24 @@ pub(crate) fn start(leader: &Router) -> AbortHandle {
 }
 
 /// Keeps the clock running while the cluster works, and saves it. Never returns.
-async fn run_clock(leader: &Router, (save_at, interval): &mut (Instant, Duration)) {
-    let (gate, timers) = (&leader.context.gate, &leader.context.timers);
+async fn run_clock(router: &Router, (save_at, interval): &mut (Instant, Duration)) {
+    let (gate, timers) = (&router.context.gate, &router.context.timers);
     loop {
-        let has_majority = match leader.confirmation(Consistency::Lease) {
-            Some(how) => leader.confirm(how, Duration::ZERO).await.is_ok(),
+        let has_majority = match router.confirmation(Consistency::Lease) {
+            Some(how) => router.confirm(how, Duration::ZERO).await.is_ok(),
             None => true,
         };
         // Heartbeats go on while nothing commits, so only the leader's report shows that the cluster works.
         let works = has_majority
             && gate.refusal().is_none()
-            && leader
+            && router
                 .leaders_report()
                 .await
                 .is_some_and(|report| !report.is_paused);
         if works {
             timers.confirm();
             if Instant::now() >= *save_at {
-                timers.save(&leader.context.log);
+                timers.save(&router.context.log);
                 *save_at = Instant::now() + *interval;
                 *interval = SAVE_INTERVALS.1.min(*interval * 5 / 4);
             }
@@ -69,8 +69,8 @@ async fn run_clock(leader: &Router, (save_at, interval): &mut (Instant, Duration
 }
 
 /// Proposes the removal of due keys whenever this node leads. Returns when no timers are left.
-async fn expire_all(leader: &Router) {
-    let (raft, timers) = (&leader.context.raft, &leader.context.timers);
+async fn expire_all(router: &Router) {
+    let (raft, timers) = (&router.context.raft, &router.context.timers);
     let mut entry_keys = MAX_KEYS;
     while timers.count() > 0 {
         // A round removes more keys than writes have added since the last round. Writes wait behind the
@@ -78,7 +78,7 @@ async fn expire_all(leader: &Router) {
         let limit = entry_keys * (1 + 2 * timers.take_started() / MAX_KEYS);
         let leads = is_established_leader(&raft.metrics().borrow_watched());
         let due = if leads { timers.due(limit) } else { Vec::new() };
-        let entries = due.chunks(entry_keys).map(|keys| expire(leader, keys));
+        let entries = due.chunks(entry_keys).map(|keys| expire(router, keys));
         let has_failed = join_all(entries).await.contains(&false);
         // Halve the entries after a failure, because a nearly full disk has room only for small ones.
         entry_keys = if has_failed {
@@ -92,13 +92,13 @@ async fn expire_all(leader: &Router) {
     }
 }
 
-async fn expire(leader: &Router, keys: &[(String, u64)]) -> bool {
+async fn expire(router: &Router, keys: &[(String, u64)]) -> bool {
     let request = Request::Expire {
         keys: keys.to_vec(),
     };
-    let is_applied = leader.propose_as_leader(request).await;
+    let is_applied = router.propose_as_leader(request).await;
     if is_applied {
-        leader.context.timers.forget(keys);
+        router.context.timers.forget(keys);
     }
     is_applied
 }

@@ -1,7 +1,7 @@
 //! The advice of an error that ends a node or a live migration. While that is unfinished, the usual
 //! advice may lose the writes since it began, or leave the node down.
 
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::{Backend, MigrationMode};
 use crate::fs::durable;
 use crate::fs::names::DataDir;

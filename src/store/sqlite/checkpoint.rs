@@ -392,6 +392,8 @@ impl SharedDatabase {
             }
             let checkpointer = self.checkpointer.lock();
             let Some(checkpointer) = checkpointer.as_ref() else {
+                // The file is closed. Without a pause, a long write-ahead log would end each wait at once.
+                retry_pause = Some(IDLE_POLL);
                 continue;
             };
             let outcome = if idle {

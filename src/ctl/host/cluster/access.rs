@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::compare_members::compare;

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use super::history::Subject;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::{Protection, Secret};
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::error::CtlError;

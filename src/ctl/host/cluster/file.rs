@@ -12,7 +12,7 @@ use super::credentials::{self, Credential, CredentialPair};
 use super::survey::line_of;
 use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::connection::client::Client;

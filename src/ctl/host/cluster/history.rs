@@ -20,7 +20,7 @@ use ring::digest::{SHA256, digest};
 
 use super::http_of;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::ctl::host::refusal::Refusal;
 

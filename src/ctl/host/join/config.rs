@@ -3,7 +3,7 @@
 use super::decision::{JoinAction, JoinDecision};
 use crate::config::ConfigError;
 use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{self, Credential};
 use crate::ctl::host::cluster::{http_of, listen_address};

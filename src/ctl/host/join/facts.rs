@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::probe::{self, ProbeResults};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::known_members::KnownMembers;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::file;

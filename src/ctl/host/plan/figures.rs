@@ -4,7 +4,7 @@ use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
 use super::{FactSheet, Plan};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::start::{Space, StartFacts};

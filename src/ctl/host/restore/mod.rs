@@ -31,7 +31,7 @@ use super::steps::data;
 use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Backend;
 use crate::ctl::commands::restore::{RestoreOptions, join_command, replaced_data};
 use crate::ctl::commands::verify_backup;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::members::FormerCluster;
 use crate::config::rewrite::NewSetting;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::host::facts::start::Space;
 use crate::ctl::host::plan::{FactSheet, Plan, figures};

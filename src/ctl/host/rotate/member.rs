@@ -1,7 +1,7 @@
 //! A member's part in a rotation.
 
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::NewSetting;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::host::cluster::{credentials, host_of, http_of, listen_address};

@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use super::aside::SET_ASIDE;
 use super::running::{POLL_INTERVAL, require_running, stop};
 use super::{FileStep, files};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::running::require_running;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;

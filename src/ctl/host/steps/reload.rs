@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::running::POLL_INTERVAL;
 use crate::config::LoadedConfig;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Secret;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;

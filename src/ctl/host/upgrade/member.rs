@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::config::cluster_file::ClusterFile;
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::{is_local, listen_address, port_of, with_port};

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::sections::Settings;
+use crate::config::settings::Settings;
 use crate::config::values::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;

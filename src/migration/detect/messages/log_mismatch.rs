@@ -145,7 +145,7 @@ pub(super) fn log_missing(members: &[u64], files: &NodeFiles) -> String {
 
 /// Explains why a member whose log is out of order must not start, and how to bring it back. `peer` is
 /// the address at which the other members are to reach it.
-pub(super) fn set_back(
+pub(super) fn lost_writes(
     invalid_state: &InvalidLogState,
     peer: &str,
     files: &NodeFiles,

@@ -115,7 +115,7 @@ pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode)
             invalid_state,
             peer,
             files,
-        } => log_mismatch::set_back(
+        } => log_mismatch::lost_writes(
             &invalid_state,
             peer.as_deref().unwrap_or("HOST:PORT"),
             &files,

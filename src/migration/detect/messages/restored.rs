@@ -10,11 +10,9 @@ use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::detect::facts::prior_data::StateFile;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
+use crate::model::log_records::RECOVERY;
 use crate::protocol::advice::MissingData;
 
-/// The key of the recovery record in the Raft log's metadata. `raft` writes the record and defines the
-/// same constant, but `migration` may not import `raft`.
-const RECOVERY: &str = "recovery";
 /// The limit for reading `recoveries.jsonl`: enough for thousands of lines.
 const MAX_HISTORY_BYTES: u64 = 1 << 20;
 

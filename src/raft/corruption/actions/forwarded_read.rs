@@ -146,18 +146,18 @@ pub(crate) async fn forward(
 
 /// Answers a read that another member has forwarded to this node.
 pub(in crate::raft) async fn respond(
-    leader: &Router,
+    router: &Router,
     mut messages: Streaming<Bytes>,
 ) -> Result<Bytes, Status> {
     let request: ForwardedRead = decode(&next_message(&mut messages).await?)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let corruption = &leader.context.shared.corruption;
+    let corruption = &router.context.shared.corruption;
     corruption.ensure_intact().map_err(internal_error)?;
-    if let Some(confirmation) = leader.confirmation(request.consistency) {
-        let confirmed = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await;
+    if let Some(confirmation) = router.confirmation(request.consistency) {
+        let confirmed = router.confirm(confirmation, LEADER_WAIT_LIMIT).await;
         confirmed.map_err(internal_error)?;
     }
-    let machine = Arc::clone(&leader.context.state_machine);
+    let machine = Arc::clone(&router.context.state_machine);
     let target = request.wanted.clone();
     let lane = match target {
         ReadTarget::Key(_) => &READS,
@@ -166,7 +166,7 @@ pub(in crate::raft) async fn respond(
     let reading = lane.run(move || without_row_check(|| machine.read(target.query())));
     let read = match reading.await.map_err(internal_error)?.transpose() {
         Some(read) => read,
-        None => request.wanted.read_after_row_check(&leader.context).await,
+        None => request.wanted.read_after_row_check(&router.context).await,
     };
     let found = read.map_err(|error| {
         corruption.note(&error);
