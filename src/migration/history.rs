@@ -85,7 +85,7 @@ pub struct Record {
     pub backup: Option<PathBuf>,
     /// Rows copied.
     pub keys: u64,
-    /// The digest: xxh3-128 of all rows in key order. See [`crate::model::digest`].
+    /// The digest: xxh3-128 of all rows in key order.
     pub checksum: String,
     /// The number of stored idempotent writes; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -11,7 +11,6 @@ use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 
 use super::header::{Commit, Header, HeaderError};
 use super::last_commit::{self, LastCommit};

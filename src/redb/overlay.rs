@@ -22,8 +22,9 @@ use parking_lot::RwLock;
 use super::header::{Header, Layout};
 use super::tree;
 use crate::fs::durable;
+use crate::os::buffer;
 use crate::os::system_resources::memory;
-use crate::os::{buffer, throttle};
+use crate::os::throttle;
 
 /// redb's page size.
 const PAGE: u64 = 4096;
@@ -270,6 +271,37 @@ fn read_ahead_ranges(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)
 
 fn to_usize(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(io::Error::other)
+}
+
+/// For the tests and the benchmark that compare Aspen's own reader with redb 2.
+impl redb2::StorageBackend for ReadOnlyOverlay {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.length())
+    }
+
+    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        // `len` may come from a corrupt page. Do not allocate more bytes than the file has.
+        if len as u64 > self.length() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut out = Vec::new();
+        buffer::resize(&mut out, len)?;
+        self.read_page(offset, &mut out)?;
+        Ok(out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.set_length(len);
+        Ok(())
+    }
+
+    fn sync_data(&self, _eventual: bool) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.write_at(offset, data)
+    }
 }
 
 impl redb::StorageBackend for ReadOnlyOverlay {

@@ -340,7 +340,7 @@ pub(super) fn warn_of_expiry(settings: &Settings) {
     }
 }
 
-/// Logs the warnings of [`ListenerAccess`](crate::http::ListenerAccess).
+/// Logs the warnings of [`ListenerAccess`].
 pub(super) fn warn_of_certificate(http: &HttpSection, warnings: &[String]) {
     for warning in warnings {
         tracing::warn!(

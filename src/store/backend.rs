@@ -41,6 +41,10 @@ pub(super) trait StorageBackend: Send + Sync {
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
     /// The operations on the backend's file; `None` for the memory backend.
     fn file(&self) -> Option<&dyn BackendFile>;
+    /// `None` for a backend without a write-ahead log.
+    fn wal(&self) -> Option<&dyn BackendWal> {
+        None
+    }
     /// A flag that is set when the backend begins to close. Long operations watch it, and end early.
     fn closing(&self) -> &Arc<AtomicBool>;
     fn close(&self) -> Result<(), StorageError>;
@@ -59,8 +63,6 @@ pub(super) trait BackendFile {
     fn sizes(&self) -> Sizes;
     fn reclaimable(&self) -> Option<u64>;
     fn page_gauge(&self) -> PageGauge;
-    /// The operations on the write-ahead log; `None` for redb, which has none.
-    fn wal(&self) -> Option<&dyn BackendWal>;
 }
 
 /// The operations of a backend that has a write-ahead log, which only SQLite has.

@@ -7,26 +7,31 @@ use std::time::Duration;
 
 use super::backend::{BackendFile, BackendWal, StorageBackend};
 use super::disk_reserve::PageGauge;
+use super::live::CatchUp;
 use super::live::{Layers, LiveState};
 use super::{
     Applied, Checkpoint, Effect, PairPage, Query, QueryResult, Range, ReadLog, Scrub, Sizes,
     StateDigests, StorageError, full_scan, snapshot_file,
 };
 use crate::config::values::Backend;
+use crate::fs::names::DataDir;
+use crate::migration::Prepared;
+use crate::migration::live::LiveSource;
 use crate::model::checksum::Coverage;
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
 use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
+use crate::redb::check::CommitChoice;
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.
 pub struct StateMachine {
     /// Set when the state machine is opened. During a live migration it is empty until the switch.
-    pub(super) backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
+    backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
     /// The live migration, which serves while `backend` is empty. `None` if the state machine was not
     /// opened for a live migration.
-    pub(super) live: Option<LiveState>,
+    live: Option<LiveState>,
 }
 
 impl StateMachine {
@@ -46,7 +51,7 @@ impl StateMachine {
     }
 
     /// The live migration, before its switch.
-    pub(super) fn migrating(&self) -> Option<&LiveState> {
+    fn migrating(&self) -> Option<&LiveState> {
         self.live.as_ref().filter(|_| self.is_migrating())
     }
 
@@ -55,7 +60,7 @@ impl StateMachine {
     }
 
     fn wal(&self) -> Option<&dyn BackendWal> {
-        self.file()?.wal()
+        self.serving().ok()?.wal()
     }
 
     /// Calls `on_layers` before the switch of a live migration, and `on_backend` otherwise. A read of the
@@ -339,5 +344,51 @@ impl StateMachine {
     pub fn close(&self) -> Result<(), StorageError> {
         self.live.as_ref().map_or(Ok(()), LiveState::close)?;
         self.serving().map_or(Ok(()), StorageBackend::close)
+    }
+}
+
+/// The steps of a live migration.
+impl StateMachine {
+    /// Serves the redb `source` while it is migrated. The copy will have at most `pool_size` read
+    /// connections.
+    ///
+    /// # Errors
+    /// When the source is corrupt, or the scratch file cannot be made.
+    pub fn open_live(
+        source: LiveSource,
+        dir: &DataDir,
+        pool_size: u32,
+    ) -> Result<Self, StorageError> {
+        let live = LiveState::open(source, dir, pool_size)?;
+        Ok(Self {
+            backend: Arc::default(),
+            live: Some(live),
+        })
+    }
+
+    /// The commit of the source that a live migration serves, and so must copy. `None` if this state
+    /// machine was not opened for a live migration.
+    #[must_use]
+    pub fn source_commit(&self) -> Option<CommitChoice> {
+        self.live.as_ref().map(|live| live.source_commit)
+    }
+
+    /// Lets the `prepared` copy of the source catch up, switches to the copy, and makes the copy durable.
+    ///
+    /// # Errors
+    /// When the copy or the log fails, or the copy differs. The node goes on serving, and the call may
+    /// be repeated.
+    pub fn switch_to(&self, prepared: &Prepared, how: CatchUp<'_>) -> Result<(), StorageError> {
+        if let Some(live) = self.migrating() {
+            live.switch_to(prepared, how, &self.backend)?;
+        }
+        self.persist()?;
+        self.live.iter().for_each(LiveState::discard_layers);
+        Ok(())
+    }
+
+    /// The work of all writes since the live migration began.
+    pub(crate) fn work_served(&self) -> u64 {
+        self.live.as_ref().map_or(0, LiveState::work_served)
     }
 }

@@ -83,6 +83,13 @@ fn a_member_without_room_for_a_snapshot_refuses_it_and_gives_both_figures() {
     }
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], 512 * MIB);
     put(cluster.address(1), "first", "value");
+    cluster
+        .environment
+        .push(("ASPEN_RAFT__LOG_KEEP", "1MiB".to_owned()));
+    for id in cluster.ids() {
+        cluster.stop(id);
+        cluster.start(id);
+    }
     let follower = cluster.followers()[0];
     cluster.stop(follower);
     let others = cluster.others(follower);

@@ -12,6 +12,9 @@ use clap::CommandFactory as _;
 const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 /// Options of other programs that the documentation shows.
 const FOREIGN: &[&str] = &[
+    "--replacefiles",
+    "--noscripts",
+    "--list",
     "--max-time",
     "--retry",
     "--allow-downgrades",

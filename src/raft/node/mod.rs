@@ -458,13 +458,13 @@ fn start_maintenance(
     lag: &OwnLag,
     last_given: LastGiven,
 ) -> [AbortHandle; 8] {
-    let context = &service.leader.context;
+    let context = &service.router.context;
     let backups = &service.comparison.digests().scrubber.backups;
     [
-        watcher::start(&service.leader),
+        watcher::start(&service.router),
         log_compaction::start(context, options.log_keep, &service.snapshot_files, backups),
         periodic_comparison::start(context, &service.comparison, options.compare),
-        expire_keys::start(&service.leader),
+        expire_keys::start(&service.router),
         lag.watch(&context.raft),
         scrub::start(service.comparison.digests(), options.scrub),
         repair::start(context, &service.snapshot_files, last_given),

@@ -32,7 +32,7 @@ use self::catch_up::{AppliedCounts, WriteThrottle};
 pub(super) use self::layers::Layers;
 use super::backend::StorageBackend;
 use super::compaction::{ReadLog, Replayer};
-use super::{Applied, Effect, StateMachine, StorageError};
+use super::{Applied, Effect, StorageError};
 use crate::fs::names::DataDir;
 use crate::migration::Prepared;
 use crate::migration::live::LiveSource;
@@ -62,15 +62,13 @@ pub(super) struct LiveState {
     /// The length of the redb file.
     pub(super) source_bytes: u64,
     /// The commit of the source that is served, and so must be copied.
-    source_commit: CommitChoice,
+    pub(super) source_commit: CommitChoice,
     pool_size: u32,
 }
 
 /// The SQLite copy, while it catches up.
 struct Successor {
     backend: Arc<dyn StorageBackend>,
-    /// Applies entries to `backend`.
-    state: Box<StateMachine>,
     counts: AppliedCounts,
 }
 
@@ -85,19 +83,14 @@ pub struct CatchUp<'a> {
     pub progress: &'a dyn Fn(f64),
 }
 
-impl StateMachine {
-    /// Serves the redb `source` while it is migrated. The copy will have at most `pool_size` read
-    /// connections.
-    ///
-    /// # Errors
-    /// When the source is corrupt, or the scratch file cannot be made.
-    pub fn open_live(
+impl LiveState {
+    pub(super) fn open(
         source: LiveSource,
         dir: &DataDir,
         pool_size: u32,
     ) -> Result<Self, StorageError> {
         let applied = Applied::from(&source.source.metadata()?);
-        let live = LiveState {
+        Ok(Self {
             served: Mutex::new(AppliedCounts::new(applied)),
             source_bytes: source.source.identity().length,
             source_commit: source.source.commit(),
@@ -106,43 +99,27 @@ impl StateMachine {
             applying: Mutex::default(),
             write_throttle: Mutex::default(),
             pool_size,
-        };
-        Ok(Self {
-            backend: Arc::default(),
-            live: Some(live),
         })
     }
 
-    /// The commit of the source that a live migration serves, and so must copy. `None` if this state
-    /// machine was not opened for a live migration.
-    #[must_use]
-    pub fn source_commit(&self) -> Option<CommitChoice> {
-        self.live.as_ref().map(|live| live.source_commit)
+    /// The [work](AppliedCounts::work) of all writes since the migration began.
+    pub(super) fn work_served(&self) -> u64 {
+        self.served.lock().work
     }
 
-    /// Lets the `prepared` copy of the source catch up, switches to the copy, and makes the copy durable.
-    ///
-    /// # Errors
-    /// When the copy or the log fails, or the copy differs. The node goes on serving, and the call may
-    /// be repeated.
-    pub fn switch_to(&self, prepared: &Prepared, how: CatchUp<'_>) -> Result<(), StorageError> {
-        if let Some(live) = self.migrating() {
-            let switched = live.catch_up_and_switch(prepared, how, &self.backend);
-            *live.write_throttle.lock() = WriteThrottle::default();
-            switched?;
-        }
-        self.persist()?;
-        self.live.iter().for_each(LiveState::discard_layers);
-        Ok(())
+    /// Lets the `prepared` copy catch up, and puts its backend into `serving`. Whether that succeeds or
+    /// fails, writes are no longer throttled afterwards.
+    pub(super) fn switch_to(
+        &self,
+        prepared: &Prepared,
+        how: CatchUp<'_>,
+        serving: &OnceLock<Arc<dyn StorageBackend>>,
+    ) -> Result<(), StorageError> {
+        let switched = self.catch_up_and_switch(prepared, how, serving);
+        *self.write_throttle.lock() = WriteThrottle::default();
+        switched
     }
 
-    /// The [work](AppliedCounts::work) of all writes since the live migration began.
-    pub(crate) fn work_served(&self) -> u64 {
-        self.live.as_ref().map_or(0, |live| live.served.lock().work)
-    }
-}
-
-impl LiveState {
     /// Replays the Raft log into the copy, compares the copy with the layers, and switches by putting the
     /// copy's backend into `serving`.
     fn catch_up_and_switch(
@@ -159,7 +136,6 @@ impl LiveState {
                 let backend = super::open_backend(prepared, self.pool_size)?;
                 slot.insert(Successor {
                     counts: AppliedCounts::new(backend.applied()),
-                    state: Box::new(StateMachine::new(Arc::clone(&backend))),
                     backend,
                 })
             }
@@ -192,17 +168,19 @@ impl LiveState {
     ) -> Result<u64, StorageError> {
         let goal = self.served.lock().clone();
         let mut replayer = Replayer {
-            applied: copy.state.applied(),
+            applied: copy.backend.applied(),
             log: &|range, _| (how.log)(range, BATCH_BYTES),
             stop: how.stop,
         };
         replayer.catch_up(goal.applied.last_applied, |entries, _| {
             copy.counts
-                .add(entries, &copy.state.apply_entries(entries)?);
-            copy.state.finish_apply();
-            // Clients wait during the last round, so it runs no checkpoint.
-            if !is_last {
-                copy.state.checkpoint_if_due()?;
+                .add(entries, &copy.backend.apply_entries(entries)?);
+            if let Some(wal) = copy.backend.wal() {
+                wal.finish_apply();
+                // Clients wait during the last round, so it runs no checkpoint.
+                if !is_last {
+                    wal.checkpoint_if_due()?;
+                }
             }
             let (done, all) = (copy.counts.work, self.served.lock().work);
             self.write_throttle
@@ -214,7 +192,7 @@ impl LiveState {
         Ok(self.served.lock().work - goal.work)
     }
 
-    fn discard_layers(&self) {
+    pub(super) fn discard_layers(&self) {
         let layers = self.layers.write().take();
         layers.into_iter().for_each(Layers::discard);
     }
@@ -246,6 +224,6 @@ impl LiveState {
     pub(super) fn close(&self) -> Result<(), StorageError> {
         let mut copy = self.copy.lock();
         self.discard_layers();
-        copy.take().map_or(Ok(()), |copy| copy.state.close())
+        copy.take().map_or(Ok(()), |copy| copy.backend.close())
     }
 }

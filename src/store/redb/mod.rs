@@ -478,10 +478,6 @@ impl backend::BackendFile for RedbBackend {
             wal: None,
         }
     }
-
-    fn wal(&self) -> Option<&dyn backend::BackendWal> {
-        None
-    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@
 //! - Rows and metadata change in one transaction; `applied` in memory is updated after the commit,
 //!   so it is never ahead of what a read finds.
 //! - The file's locks are POSIX locks: closing *any* descriptor of the file in this process drops
-//!   them. While a connection is open, only SQLite and [`SqliteWriter`](write::SqliteWriter) open
+//!   them. While a connection is open, only SQLite and [`SqliteWriter`] open
 //!   the database, and the writer's descriptor outlives the connections.
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
@@ -374,6 +374,10 @@ impl backend::StorageBackend for SqliteBackend {
         Some(self)
     }
 
+    fn wal(&self) -> Option<&dyn backend::BackendWal> {
+        Some(self)
+    }
+
     fn closing(&self) -> &Arc<AtomicBool> {
         &self.database.stop
     }
@@ -437,10 +441,6 @@ impl backend::BackendFile for SqliteBackend {
     fn page_gauge(&self) -> PageGauge {
         let wal_monitor = Arc::clone(&self.database.wal_monitor);
         Box::new(move || wal_monitor.pages())
-    }
-
-    fn wal(&self) -> Option<&dyn backend::BackendWal> {
-        Some(self)
     }
 }
 

@@ -74,7 +74,7 @@ fn the_log_file_may_be_a_standard_stream() {
     assert_eq!(log.matches("Ready after").count(), 1, "{log}");
     assert!(!log.contains("log file"), "{log}");
     std::fs::write(dir.join("file"), "").unwrap();
-    let line = "echo 'log.file = /dev/stdout' | aspen-node --config - --data-dir file";
+    let line = "echo 'log.file = \"/dev/stdout\"' | aspen-node --config - --data-dir file";
     let failed = shell(&dir, line);
     assert!(failed.out.contains("starts as node 1"), "{failed:?}");
 }
