@@ -10,7 +10,7 @@ use super::words;
 
 /// A file has bytes that are no text in its encoding.
 #[derive(Debug, thiserror::Error)]
-#[error("line {line} has a byte that is not UTF-8; save the file as UTF-8")]
+#[error("line {line} has a byte that is not UTF-8 text; save the file as UTF-8")]
 pub(crate) struct NotText {
     pub(crate) line: usize,
     pub(crate) column: usize,
@@ -20,11 +20,9 @@ pub(crate) struct NotText {
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let encoding = Encoding::for_bom(bytes).map_or(UTF_8, |(encoding, _)| encoding);
     let (text, is_malformed) = encoding.decode_without_bom_handling(bytes);
-    if is_malformed {
-        let before = text
-            .split(char::REPLACEMENT_CHARACTER)
-            .next()
-            .unwrap_or_default();
+    // No text file has a NUL, but UTF-16 without its byte order mark would pass for UTF-8 with many.
+    let is_wrong = |c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER);
+    if let Some((before, _)) = text.split_once(is_wrong) {
         let in_line = before.rsplit('\n').next().unwrap_or_default();
         return Err(NotText {
             line: before.matches('\n').count() + 1,
@@ -85,6 +83,7 @@ mod tests {
     #[test]
     fn a_byte_of_another_encoding_is_refused_with_its_line() {
         assert_eq!(decode(b"a\nZo\xeb\nb").unwrap_err().line, 2);
+        assert_eq!(decode(b"a\0=\x001\0").unwrap_err().column, 2);
         assert_eq!(decode(b"\xff\xfea\0\0\xd8b\0").unwrap_err().line, 1);
     }
 }

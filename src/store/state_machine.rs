@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use super::backend::{BackendFile, BackendWal, StorageBackend};
 use super::disk_reserve::PageGauge;
-use super::live::CatchUp;
-use super::live::{Layers, LiveState};
+use super::live::{CatchUp, Layers, LiveState};
 use super::{
     Applied, Checkpoint, Effect, PairPage, Query, QueryResult, Range, ReadLog, Scrub, Sizes,
     StateDigests, StorageError, full_scan, snapshot_file,

@@ -1,6 +1,7 @@
 //! Where `aspenctl` reads its token, at first and when a node refuses it.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use aspen_client::internal::token::BearerToken;
@@ -52,7 +53,12 @@ fn strongest(http: &HttpSection) -> Option<&Secret> {
 #[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
 fn read_token(path: &Path) -> Result<String, CtlError> {
     let text = std::fs::File::open(or_standard_input(path)).and_then(secret::read);
-    let text = text.map_err(CtlError::file("read the token in", path))?;
+    let text = text.map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => {
+            CtlError::Usage(format!("{} holds no token: {error}", path.display()))
+        }
+        _ => CtlError::file("read the token in", path)(error),
+    })?;
     let token = words::bare(&text);
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let invisible =

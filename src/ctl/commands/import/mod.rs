@@ -187,7 +187,7 @@ fn survey(input: impl Read) -> RowSurvey {
 }
 
 /// Added to the error about a file that has no valid row.
-const ACCEPTED: &str = "import reads uncompressed JSON, as `aspenctl export`, \
+const ACCEPTED: &str = "import reads uncompressed JSON in UTF-8, as `aspenctl export`, \
                         `etcdctl get \"\" --prefix -w json` and `consul kv export` write it";
 
 /// Hands the rows of `input` to `take`, in their order.
