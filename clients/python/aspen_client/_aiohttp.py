@@ -11,17 +11,21 @@ import socket
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.http import HttpProcessingError
 from yarl import URL
 
 from ._clock import Deadline
 from ._endpoint import Endpoint, RawResponse, Request
 from ._errors import AspenError, Refused
 from ._names import family_of
+from ._response import is_too_large
 
 # A larger body may not fit into the buffers of the sockets.
 LARGE_BODY_BYTES = 64 << 10
 # Before Python 3.11, asyncio's TimeoutError is not an OSError.
-FAILURES = (aiohttp.ClientError, OSError, asyncio.TimeoutError)
+FAILURES = (aiohttp.ClientError, HttpProcessingError, OSError, asyncio.TimeoutError)
+# How aiohttp quotes the first bytes of a TLS server's response to plain HTTP.
+TLS_ALERT = r"\x15\x03"
 
 
 class Resolver(AbstractResolver):
@@ -59,6 +63,9 @@ class Connection:
             connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_without_retry],
+            # A small compressed body could fill the memory before its size is checked.
+            headers={"Accept-Encoding": "identity"},
+            auto_decompress=False,
         )
 
     async def close(self) -> None:
@@ -92,9 +99,7 @@ class Connection:
                 allow_redirects=False,
                 timeout=timeout,
             ) as response:
-                index = response.headers.get("Aspen-Index")
-                run = response.headers.get("Aspen-Run")
-                return RawResponse(response.status, index, run, await response.read())
+                return await _read(response)
         except Failed as failed:
             failure = failed.args[0]
         except FAILURES as cause:
@@ -121,10 +126,24 @@ class Connection:
             error = Refused(
                 f"{endpoint.url} does not speak HTTP; if it has TLS, use https://"
             )
+            # After any other unusable head, the request may have reached a node.
+            error.may_have_happened = TLS_ALERT not in failure.message
         else:
             error = endpoint.no_response(cause)
         error.__cause__ = cause
         return error
+
+
+async def _read(response: aiohttp.ClientResponse) -> RawResponse:
+    header = response.headers.get
+    raw = RawResponse(response.status, header("Aspen-Index"), header("Aspen-Run"))
+    async for piece in response.content.iter_any():
+        raw.body += piece
+        if is_too_large(raw, response.content_length):
+            raw.is_cut = True
+            response.close()
+            break
+    return raw
 
 
 class Failed(Exception):

@@ -3,6 +3,7 @@
 Each operation here blocks instead of suspending, so `run` needs no event loop.
 """
 
+import io
 import math
 import selectors
 import socket
@@ -16,8 +17,8 @@ from http.client import (
     BadStatusLine,
     HTTPConnection,
     HTTPException,
+    HTTPResponse,
     HTTPSConnection,
-    IncompleteRead,
 )
 from typing import Any, TypeVar, cast
 
@@ -27,9 +28,10 @@ from ._endpoint import Endpoint, RawResponse, Request
 from ._errors import Refused
 from ._names import family_of
 from ._process import Process, this_process
+from ._response import is_too_large
 from ._settings import Settings
 
-# Bodies move in pieces of this size, so that the time limit is checked between them.
+# Bodies move in pieces of this size, so that the limits are checked between them.
 PIECE_BYTES = 64 << 10
 # For each node. Idle connections count against its `http.max_connections`.
 MAX_IDLE_CONNECTIONS = 32
@@ -121,7 +123,7 @@ class BlockingCluster(Cluster):
             if isinstance(cause, (OSError, HTTPException)):
                 raise endpoint.no_response(cause) from cause
             raise
-        if connection.sock and len(idle) < MAX_IDLE_CONNECTIONS:
+        if connection.sock and not response.is_cut and len(idle) < MAX_IDLE_CONNECTIONS:
             idle.append((this_process(), connection))
         else:
             connection.close()
@@ -167,6 +169,34 @@ def _connect_to(address: str, port: int, seconds: float) -> socket.socket:
     return sock
 
 
+class TimedReader(io.RawIOBase):
+    """Stands in for the socket of a response, and sets the timeout for each read.
+
+    `http.client` reads until a line is complete, so a single timeout would begin again
+    with each byte of a header.
+    """
+
+    def __init__(self, sock: socket.socket, timeout: Callable[[], float]) -> None:
+        self._sock = sock
+        self._timeout = timeout
+        # This keeps the socket open if the response says that the connection closes.
+        self._file = sock.makefile("rb", buffering=0)
+
+    def makefile(self, mode: str) -> io.BufferedIOBase:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        self._sock.settimeout(self._timeout())
+        return self._file.readinto(buffer)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
 def _exchange(
     connection: HTTPConnection,
     endpoint: Endpoint,
@@ -184,17 +214,22 @@ def _exchange(
             connection.send(request.body[start : start + PIECE_BYTES])
     except (ConnectionError, ssl.SSLEOFError):
         pass  # A node that refuses a large body responds before it has read it.
-    sock.settimeout(timeout())
+    connection.response_class = cast(
+        type[HTTPResponse],
+        lambda _, method: HTTPResponse(cast(Any, TimedReader(sock, timeout))),
+    )
     with connection.getresponse() as response:
-        body = bytearray()
+        header = response.getheader
+        raw = RawResponse(response.status, header("Aspen-Index"), header("Aspen-Run"))
+        declared_bytes = response.length
         while not response.isclosed() and response.length != 0:
-            sock.settimeout(timeout())
-            body += response.read1(PIECE_BYTES)
+            raw.body += response.read1(PIECE_BYTES)
+            if is_too_large(raw, declared_bytes):
+                raw.is_cut = True
+                return raw
         if response.length:
-            raise IncompleteRead(bytes(body), response.length)
-        index = response.getheader("Aspen-Index")
-        node_run = response.getheader("Aspen-Run")
-        return RawResponse(response.status, index, node_run, bytes(body))
+            raise ConnectionError(f"the last {response.length} bytes are missing")
+        return raw
 
 
 def _take(idle: Idle) -> HTTPConnection | None:

@@ -19,8 +19,17 @@ from typing import Any
 
 from ._clock import Deadline
 from ._endpoint import Endpoint, RawResponse, Request
-from ._errors import AspenError, Conflict, Denied, HistoryGone, Refused, Unavailable
+from ._errors import (
+    AspenError,
+    Conflict,
+    Denied,
+    HistoryGone,
+    Refused,
+    Unavailable,
+    shorten,
+)
 from ._observed import FRESH
+from ._response import parse_body, parse_index
 from ._settings import Settings
 
 # Seconds for which a node may be silent before the next one is tried. This doubles
@@ -237,8 +246,7 @@ class Cluster(ABC):
         if index is None:
             raw = await self.exchange(endpoint, LIVEZ, deadline, seconds, 0)
             # A node that is starting does not tell.
-            if raw.index is not None and raw.index.isdecimal():
-                index = int(raw.index)
+            if (index := parse_index(raw.index)) is not None:
                 self.observed.note_index(index)
         if index is None:
             request.headers.pop(AFTER, None)
@@ -291,22 +299,24 @@ def encode(method: str, target: str, body: object = None) -> Request:
 
 def _decode(url: str, request: Request, raw: RawResponse) -> Response:
     """Returns a success or a missing key, and raises everything else."""
-    try:
-        body = json.loads(raw.body)
-        if raw.status == 200 and _is_from_aspen(request, raw, body):
-            return Response(body, int(raw.index or 0))
-        code = body["error"]["code"]
-        message = body["error"]["message"]
-    except (ValueError, LookupError, TypeError):
+    body = parse_body(request, raw)
+    index = parse_index(raw.index) or 0
+    if body is None:
         body = {}
         code = None
-        message = f"status {raw.status} is not from Aspen's API: {raw.body[:100]!r}"
+        fault = "has a body that is too large for" if raw.is_cut else "is not from"
+        message = f"status {raw.status} {fault} Aspen's API: {bytes(raw.body[:100])!r}"
+    elif raw.status == 200:
+        return Response(body, index)
+    else:
+        code = shorten(body["error"]["code"])
+        message = shorten(body["error"]["message"])
     if code == "key_not_found":
-        return Response({}, int(raw.index or 0))
+        return Response({}, index)
 
     error: AspenError
     if code == "conflict":
-        error = Conflict(f"{body['key']}: {message}")
+        error = Conflict(f"{shorten(body['key'])}: {message}")
         error.key = body["key"]
         error.current = body["current"]
     elif code == "history_gone":
@@ -322,17 +332,6 @@ def _decode(url: str, request: Request, raw: RawResponse) -> Response:
     # Whatever the code says, a proxy may have tried another node first.
     error.may_have_happened = not 300 <= raw.status < 500
     raise error
-
-
-def _is_from_aspen(request: Request, raw: RawResponse, body: object) -> bool:
-    """Another server's 200 must not pass for a missing key or a finished write."""
-    if not isinstance(body, dict):
-        return False
-    if request.method == "GET" and request.target.startswith("/api/kv"):
-        return raw.index is not None
-    if request.target.startswith("/api/watch"):
-        return "index" in body and "changes" in body
-    return "index" in body or "count" in body
 
 
 def _has_timed_out(error: AspenError) -> bool:

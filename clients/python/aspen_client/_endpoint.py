@@ -4,7 +4,7 @@ import ssl
 from dataclasses import dataclass, field
 from urllib.parse import SplitResult
 
-from ._errors import AspenError, Refused, Unavailable
+from ._errors import AspenError, Refused, Unavailable, shorten
 from ._names import Name
 from ._observed import Observed
 
@@ -20,12 +20,13 @@ class Request:
     body: bytes
 
 
-@dataclass(frozen=True)
+@dataclass
 class RawResponse:
     status: int
     index: str | None
     run: str | None
-    body: bytes
+    body: bytearray = field(default_factory=bytearray)
+    is_cut: bool = False  # The body is too large, so only its start was read.
 
 
 class Endpoint:
@@ -46,7 +47,7 @@ class Endpoint:
 
     def no_response(self, cause: BaseException) -> AspenError:
         """The error of a request that may have arrived."""
-        error = Unavailable(f"{self.url}: {cause!r}")
+        error = Unavailable(f"{self.url}: {shorten(repr(cause))}")
         error.may_have_happened = True
         return error
 

@@ -1,5 +1,13 @@
 """The errors of the library."""
 
+# Enough for a node's longest message.
+MAX_QUOTED_CHARS = 800
+
+
+def shorten(text: str) -> str:
+    """The part of an input that an error may quote."""
+    return text if len(text) <= MAX_QUOTED_CHARS else text[:MAX_QUOTED_CHARS] + "..."
+
 
 class AspenError(Exception):
     """The base of all errors that a request can end with.

@@ -13,9 +13,14 @@ from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 from ._endpoint import Endpoint, Nodes
+from ._errors import shorten
 
 DEFAULT_PORT = 8080
 VISIBLE_ASCII = re.compile("[!-~]+")
+# A node takes 16 KiB of headers, and a token file may be in UTF-16.
+MAX_TOKEN_FILE_BYTES = 64 << 10
+# Many times the size of a machine's trust store.
+MAX_CA_FILE_BYTES = 16 << 20
 
 
 @dataclass(frozen=True)
@@ -48,11 +53,32 @@ def read_settings(
     urls = parse_endpoints(endpoints, has_ca=bool(cacert), has_token=bool(bearer))
     tls = None
     if any(url.scheme == "https" for url in urls):
-        try:
-            tls = ssl.create_default_context(cafile=cacert)
-        except OSError as error:
-            raise OSError(f"cannot read the CA in {cacert}: {error}") from error
+        tls = _trust(Path(cacert)) if cacert else ssl.create_default_context()
     return Settings(Nodes([Endpoint(url, tls) for url in urls]), bearer, timeout)
+
+
+def _trust(cacert: Path) -> ssl.SSLContext:
+    try:
+        data = _read_file(cacert, MAX_CA_FILE_BYTES)
+        if cacert.is_file():  # OpenSSL accepts more kinds of PEM in a file.
+            return ssl.create_default_context(cafile=cacert)
+        # A pipe can be read only once. An empty text would mean the system's CAs.
+        return ssl.create_default_context(cadata=data.decode("ascii", "ignore") + "\n")
+    except OSError as error:
+        name = shorten(str(cacert))
+        raise OSError(f"cannot read the CA in {name}: {error}") from error
+
+
+def _read_file(path: Path, max_bytes: int) -> bytes:
+    try:
+        with path.open("rb") as file:
+            data = file.read(max_bytes + 1)
+    except OSError as error:
+        error.filename = shorten(str(path))
+        raise
+    if len(data) > max_bytes:
+        raise OSError(f"{path} is larger than {max_bytes} bytes")
+    return data
 
 
 def parse_endpoints(
@@ -65,7 +91,7 @@ def parse_endpoints(
             urls.append(_parse_url(endpoint, has_ca, has_token))
         except ValueError:
             expected = "the URL of a node, such as http://10.0.0.1:8080"
-            raise ValueError(f"{endpoint!r} is not {expected}") from None
+            raise ValueError(f"{shorten(endpoint)!r} is not {expected}") from None
     if not urls:
         raise ValueError("the list of endpoints is empty")
     return urls
@@ -114,7 +140,7 @@ class Token:
 
     def _read(self) -> str:
         if isinstance(self._source, Path):
-            data = self._source.read_bytes()
+            data = _read_file(self._source, MAX_TOKEN_FILE_BYTES)
             is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
             text = data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
             name = f"the token in {self._source}"
