@@ -1,4 +1,4 @@
-//! Limits on the bandwidth and the packet size, which turmoil does not have.
+//! Limits on the bandwidth, the packet size and the direction of connections, which turmoil does not have.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,15 @@ struct Link {
 thread_local! {
     static LINKS: RefCell<BTreeMap<(IpAddr, IpAddr), Link>> = RefCell::default();
     static WRONG_MTU: RefCell<BTreeSet<IpAddr>> = RefCell::default();
+    /// Pairs of a client and a server.
+    static BLOCKED: RefCell<BTreeSet<(IpAddr, IpAddr)>> = RefCell::default();
+}
+
+/// Stalls the present and future connections that node `client` opens to node `server`, as a firewall would.
+/// The connections that `server` opens carry packets in both directions.
+pub(crate) fn block_connections(client: u64, server: u64) {
+    let ends = (address(client).into(), address(server).into());
+    BLOCKED.with_borrow_mut(|blocked| blocked.insert(ends));
 }
 
 /// Whether the full-size packets that node `id` sends are lost. As in TCP, the rest of their connection
@@ -63,20 +72,33 @@ pub(crate) fn limit(one: u64, other: u64, bits_per_second: u32) {
 pub(crate) struct Limited {
     stream: TcpStream,
     ends: (IpAddr, IpAddr),
+    /// Whether this end has opened the connection.
+    is_client: bool,
     /// The length of the next packet, and the wait until it has crossed the link.
     packet: Option<(usize, Pin<Box<Sleep>>)>,
     retransmission: Option<Pin<Box<Sleep>>>,
 }
 
 impl Limited {
-    pub(crate) fn new(stream: TcpStream) -> io::Result<Self> {
+    pub(crate) fn new(stream: TcpStream, is_client: bool) -> io::Result<Self> {
         let ends = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
         Ok(Self {
             stream,
             ends,
+            is_client,
             packet: None,
             retransmission: None,
         })
+    }
+
+    fn is_blocked(&self) -> bool {
+        let (own, other) = self.ends;
+        let ends = if self.is_client {
+            (own, other)
+        } else {
+            (other, own)
+        };
+        BLOCKED.with_borrow(|blocked| blocked.contains(&ends))
     }
 
     /// `None` if the link has no limit.
@@ -97,6 +119,9 @@ impl AsyncWrite for Limited {
         cx: &mut Context<'_>,
         mut data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.is_blocked() {
+            return Poll::Pending;
+        }
         while data.len() > SMALL_PACKET_BYTES
             && WRONG_MTU.with_borrow(|senders| senders.contains(&self.ends.0))
         {

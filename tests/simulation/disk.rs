@@ -24,6 +24,20 @@ pub(crate) const QUICK: Range<u64> = 0..4;
 /// How often a blocked write checks whether the disk still hangs.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A disk completes nothing for `length` at the start of each `period`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stalls {
+    pub(crate) length: Duration,
+    pub(crate) period: Duration,
+}
+
+impl Stalls {
+    fn is_stalled(self) -> bool {
+        let now = turmoil::sim_elapsed().unwrap_or_default();
+        now.as_millis() % self.period.as_millis() < self.length.as_millis()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedDisk(Arc<Mutex<State>>);
 
@@ -36,6 +50,7 @@ struct State {
     lies: bool,
     /// Does not answer.
     hangs: bool,
+    stalls: Option<Stalls>,
     /// Counts the starts of its machine. Files that an earlier start opened no longer work.
     generation: u64,
     on: bool,
@@ -70,6 +85,7 @@ impl SimulatedDisk {
             latency: QUICK,
             lies,
             hangs: false,
+            stalls: None,
             generation: 0,
             on: true,
             files: Vec::new(),
@@ -90,6 +106,16 @@ impl SimulatedDisk {
     /// Makes the disk hang, or ends the hang.
     pub(crate) fn set_hung(&self, hangs: bool) {
         self.state().hangs = hangs;
+    }
+
+    /// Makes the disk erratic from now on.
+    pub(crate) fn set_stalls(&self, stalls: Stalls) {
+        self.state().stalls = Some(stalls);
+    }
+
+    fn is_blocked(&self) -> bool {
+        let state = self.state();
+        state.hangs || state.stalls.is_some_and(Stalls::is_stalled)
     }
 
     /// The machine's process is killed: nothing more is written.
@@ -140,7 +166,7 @@ impl SimulatedDisk {
                 Duration::from_millis(state.rng.random_range(latency))
             };
             sleep(pause).await;
-            while self.state().hangs {
+            while self.is_blocked() {
                 sleep(POLL_INTERVAL).await;
             }
             let there = writer.write();

@@ -7,7 +7,8 @@
 //! - within [`PROMISE`], some node is ready and takes writes, and the cluster goes on like that;
 //! - a working node that takes writes is ready;
 //! - no node stays ready that has acknowledged no write for as long;
-//! - no TTL runs while nothing commits.
+//! - no TTL runs while nothing commits;
+//! - a cluster that serves keeps its leader, lets TTLs run, and stays ready when nobody writes.
 //!
 //! Two situations are limits of the product, and are left out: a *leader without room for a snapshot*
 //! whose disk is not full, and a *snapshot that takes longer than the promise*.
@@ -17,269 +18,22 @@
 //! ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test simulation lasting_faults    500 seeds
 //! ```
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use common::load::times;
 use common::seed::seed;
-use parking_lot::Mutex;
-use rand::RngExt as _;
-use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::seq::IndexedRandom as _;
 
-use crate::disk::QUICK;
+use crate::disk::Stalls;
 use crate::faults::{FAULTS, off};
+use crate::lasting_faults::{Lasting, Scenario, by_role, inject, random_scenario};
 use crate::machine::{Command, ELECTION, LOG_KEEP, address};
-use crate::probes::{Probe, TTL_SECONDS};
+use crate::observer::{LONGEST_LIFE, Observer, PROMISE, STEADY_SECONDS, WRITE_TIME};
 use crate::run::{Run, World, simulate};
-use crate::slow_disks::{SLOWEST_SYNC_MS, any_sync_time};
+use crate::space::Space;
 
-const PROMISE: Duration = Duration::from_secs(45);
-/// How long a write may take.
-const WRITE_TIME: Duration = Duration::from_secs(10);
-/// For so many seconds in a row, a cluster must serve.
-const STEADY_SECONDS: usize = 15;
-/// So much of a time without acknowledged writes may count for TTLs: a write takes two slow syncs, and
-/// the first second of an outage counts.
-const COUNTED_OF_A_PAUSE: Duration = Duration::from_secs(8);
-
-#[derive(Clone, Debug)]
-enum Lasting {
-    Down,
-    Paused,
-    HungDisk,
-    FullDisk,
-    /// In milliseconds.
-    Syncs(Range<u64>),
-    /// What it sends to that node is lost.
-    MuteTo(u64),
-    /// What that node sends to it is lost.
-    DeafTo(u64),
-    CutOffFrom(u64),
-}
-
-#[derive(Debug, Default)]
-struct Scenario {
-    faults: Vec<(u64, Lasting)>,
-    /// A member of the quorum that was down for so long that it needs a snapshot.
-    lagging: Option<u64>,
-    /// A member of the quorum whose disk hangs at first, for longer than the promise.
-    late: Option<u64>,
-}
-
-impl Scenario {
-    /// The slowest sync of node `id`; `None` if the promise does not count on that node.
-    fn sync_time(&self, id: u64) -> Option<Duration> {
-        let mut slowest = Duration::ZERO;
-        for (_, fault) in self.faults.iter().filter(|(node, _)| *node == id) {
-            match fault {
-                Lasting::Syncs(time) if time.start <= SLOWEST_SYNC_MS => {
-                    slowest = Duration::from_millis(time.end);
-                }
-                _ => return None,
-            }
-        }
-        Some(slowest)
-    }
-
-    /// Whether these simultaneous probes show a cluster that serves. A ready node has taken a write, not
-    /// much more slowly than the working nodes could, and each of those is ready if it takes writes.
-    fn is_served(&self, probes: &[Probe]) -> bool {
-        let sync_times = probes.iter().filter_map(|probe| self.sync_time(probe.node));
-        let limit = 4 * sync_times.max().unwrap_or_default() + 2 * ELECTION;
-        let is_prompt = |probe: &Probe| {
-            probe
-                .acknowledged
-                .is_some_and(|at| at - probe.began < limit)
-        };
-        let is_hidden = |probe: &Probe| {
-            probe.acknowledged.is_some() && !probe.ready && self.sync_time(probe.node).is_some()
-        };
-        probes.iter().any(|probe| probe.ready && is_prompt(probe)) && !probes.iter().any(is_hidden)
-    }
-}
-
-fn inject(world: &mut World, id: u64, fault: &Lasting) {
-    let machine = Arc::clone(&world.machines[&id]);
-    match fault {
-        Lasting::Down => off(world, id, true),
-        Lasting::Paused => {
-            machine.disk.set_hung(true);
-            for other in world.ids().into_iter().filter(|other| *other != id) {
-                world.sim.hold(address(id), address(other));
-            }
-        }
-        Lasting::HungDisk => machine.disk.set_hung(true),
-        Lasting::FullDisk => machine.fill_disk(),
-        Lasting::Syncs(milliseconds) => machine.disk.set_latency(milliseconds.clone()),
-        Lasting::MuteTo(other) => world.sim.partition_oneway(address(id), address(*other)),
-        Lasting::DeafTo(other) => world.sim.partition_oneway(address(*other), address(id)),
-        Lasting::CutOffFrom(other) => world.sim.partition(address(id), address(*other)),
-    }
-}
-
-/// The leader first, and then the followers.
-fn by_role(world: &mut World) -> Vec<u64> {
-    world.until("there is no leader", |world| world.leader().is_some());
-    let (leader, mut ids) = (world.leader().unwrap(), world.ids());
-    ids.sort_by_key(|id| *id != leader);
-    ids
-}
-
-fn random_scenario(world: &mut World) -> Scenario {
-    let mut ids = by_role(world);
-    // Mostly the leader has a fault.
-    let fixed = usize::from(world.rng.random_ratio(3, 4));
-    ids[fixed..].shuffle(&mut world.rng);
-    let (faulty, quorum) = ids.split_at(ids.len() / 2);
-    let mut scenario = Scenario::default();
-    for id in quorum {
-        let syncs = if world.rng.random_ratio(1, 3) {
-            QUICK
-        } else {
-            any_sync_time(world)
-        };
-        scenario.faults.push((*id, Lasting::Syncs(syncs)));
-    }
-    let rng = &mut world.rng;
-    for &id in faulty {
-        let very_slow = rng.random_range(SLOWEST_SYNC_MS + 1..20_000);
-        let fault = match rng.random_range(0..8) {
-            0 => Some(Lasting::Down),
-            1 => Some(Lasting::Paused),
-            2 => Some(Lasting::HungDisk),
-            3 | 4 => Some(Lasting::FullDisk),
-            5 => Some(Lasting::Syncs(very_slow..very_slow + 1)),
-            _ => None,
-        };
-        if fault.is_none() || rng.random_ratio(1, 3) {
-            let count = rng.random_range(1..ids.len());
-            let others = Vec::from_iter(ids.iter().filter(|other| **other != id));
-            for other in Vec::from_iter(others.sample(rng, count)) {
-                let cuts = [Lasting::MuteTo, Lasting::DeafTo, Lasting::CutOffFrom];
-                scenario
-                    .faults
-                    .push((id, cuts.choose(rng).unwrap()(**other)));
-            }
-        }
-        scenario.faults.extend(fault.map(|fault| (id, fault)));
-    }
-    if rng.random_ratio(1, 4) {
-        scenario.lagging = quorum.choose(rng).copied();
-    }
-    if rng.random_ratio(1, 5) {
-        scenario.late = quorum.choose(rng).copied();
-    }
-    scenario
-}
-
-/// Probes every running node once a second.
-#[derive(Default)]
-struct Observer(Vec<Arc<Mutex<Probe>>>);
-
-impl Observer {
-    fn observe(&mut self, world: &mut World, time: Duration) {
-        for _ in 0..time.as_secs() {
-            for machine in world.machines.values() {
-                if machine.node().is_some() {
-                    let probe = Arc::new(Mutex::new(Probe {
-                        node: machine.id,
-                        began: world.sim.elapsed(),
-                        ..Probe::default()
-                    }));
-                    machine.enqueue(Command::Probe(Arc::clone(&probe)));
-                    self.0.push(probe);
-                }
-            }
-            // Other writes come at any time, so the probes meet slow syncs in every phase.
-            let pause = Duration::from_millis(world.rng.random_range(0..1_000));
-            world.pass(pause);
-            for machine in world.machines.values().filter(|it| it.node().is_some()) {
-                machine.enqueue(Command::BeginWrite(1));
-            }
-            world.pass(Duration::from_secs(1) - pause);
-        }
-    }
-
-    fn probes(&self) -> Vec<Probe> {
-        self.0.iter().map(|probe| probe.lock().clone()).collect()
-    }
-
-    /// The first time from `since` on at which the cluster began to serve steadily.
-    fn serves_from(&self, since: Duration, scenario: &Scenario) -> Option<Duration> {
-        let mut seconds = BTreeMap::<Duration, bool>::new();
-        let probes = self.probes();
-        for second in probes.chunk_by(|one, next| one.began == next.began) {
-            if second[0].began >= since {
-                seconds.insert(second[0].began, scenario.is_served(second));
-            }
-        }
-        let seconds = Vec::from_iter(seconds);
-        let mut windows = seconds.windows(STEADY_SECONDS);
-        let steady = windows.find(|window| window.iter().all(|(_, serves)| *serves))?;
-        Some(steady[0].0)
-    }
-
-    /// One line for each node, and one character for each second.
-    fn chart(&self) -> String {
-        let mut lines = BTreeMap::<u64, String>::new();
-        for probe in self.probes() {
-            let mark = match (probe.ready, probe.acknowledged) {
-                (true, Some(_)) => '#',
-                (true, None) if probe.has_ended => 'r',
-                (false, Some(_)) => 'w',
-                _ => '.',
-            };
-            lines.entry(probe.node).or_default().push(mark);
-        }
-        let lines = lines.iter().map(|(id, line)| format!("\n{id} {line}"));
-        format!("r: ready, w: written, #: both{}", String::from_iter(lines))
-    }
-
-    /// A commit, such as the first one of a new leader, makes nodes ready until writes have had time to fail.
-    fn assert_ready_nodes_write(&self) {
-        let mut last_writes = BTreeMap::new();
-        let mut last_unready = BTreeMap::new();
-        for probe in &self.probes() {
-            let last_write = last_writes.entry(probe.node).or_insert(probe.began);
-            let last_unready = last_unready.entry(probe.node).or_insert(probe.began);
-            if probe.acknowledged.is_some() || !probe.has_ended {
-                *last_write = probe.began;
-            }
-            if !probe.ready {
-                *last_unready = probe.began;
-            }
-            assert!(
-                probe.began - *last_write <= PROMISE || probe.began - *last_unready <= WRITE_TIME,
-                "ready without writes: {probe:?}\n{}",
-                self.chart()
-            );
-        }
-    }
-
-    fn assert_no_ttl_ran_in_an_outage(&self) {
-        let probes = self.probes();
-        let mut writes = Vec::from_iter(probes.iter().filter_map(|probe| probe.acknowledged));
-        writes.sort_unstable();
-        for probe in &probes {
-            let Some(expired) = probe.expired else {
-                continue;
-            };
-            let mut moments = vec![probe.began];
-            moments.extend(
-                writes
-                    .iter()
-                    .filter(|at| (probe.began..expired).contains(*at)),
-            );
-            moments.push(expired);
-            let pauses = moments.windows(2).map(|pair| pair[1] - pair[0]);
-            let counted: Duration = pauses.map(|pause| pause.min(COUNTED_OF_A_PAUSE)).sum();
-            let is_early = counted.as_secs() < TTL_SECONDS.into();
-            assert!(!is_early, "expired early: {probe:?}\n{}", self.chart());
-        }
-    }
-}
+/// How long a check of readiness may take.
+const READY_TIME: Duration = Duration::from_secs(2);
 
 /// Returns how long the cluster took to serve again.
 fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
@@ -308,9 +62,15 @@ fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
         observer.observe(world, PROMISE + 10 * ELECTION);
         world.machines[&late].disk.set_hung(false);
     }
+    if scenario.begins_idle {
+        let promised = world.sim.elapsed() + PROMISE;
+        stay_idle(world, &mut observer, scenario, PROMISE + 5 * ELECTION);
+        observer.assert_ready_in(promised..world.sim.elapsed() - READY_TIME);
+    }
     let repaired = world.sim.elapsed();
     let end = repaired + PROMISE + Duration::from_secs(STEADY_SECONDS as u64) + WRITE_TIME;
     while observer.serves_from(repaired, scenario).is_none() && world.sim.elapsed() < end {
+        scenario.hover(world);
         observer.observe(world, ELECTION);
     }
     let outage = observer
@@ -321,8 +81,30 @@ fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
     };
     observer.assert_ready_nodes_write();
     observer.assert_no_ttl_ran_in_an_outage();
+    let (term, idle_from) = (highest_term(world), world.sim.elapsed());
+    stay_idle(world, &mut observer, scenario, LONGEST_LIFE + WRITE_TIME);
+    assert_eq!(
+        highest_term(world),
+        term,
+        "an election\n{}",
+        observer.chart()
+    );
+    observer.assert_ready_in(idle_from..world.sim.elapsed() - READY_TIME);
+    observer.assert_ttls_ran(repaired + outage, scenario);
     eprintln!("{}", observer.chart());
     outage
+}
+
+fn stay_idle(world: &mut World, observer: &mut Observer, scenario: &Scenario, time: Duration) {
+    for _ in 0..time.as_secs() {
+        scenario.hover(world);
+        observer.observe_idle(world, Duration::from_secs(1));
+    }
+}
+
+fn highest_term(world: &World) -> Option<u64> {
+    let nodes = world.machines.values().filter_map(|machine| machine.node());
+    nodes.map(|node| node.status().term).max()
 }
 
 /// The first write with a TTL needs every member.
@@ -341,6 +123,7 @@ fn a_quorum_serves_beside_random_lasting_faults() {
     };
     let run = Run {
         nodes: Some(if seed % 2 == 0 { 3 } else { 5 }),
+        is_quiet: seed % 4 < 2,
         ..Run::default()
     };
     simulate(seed, run, move |world| {
@@ -361,18 +144,27 @@ fn a_quorum_serves_beside_random_lasting_faults() {
     });
 }
 
-/// `scenario` gets the leader, and then the followers.
-fn on_cluster<const NODES: usize>(scenario: fn([u64; NODES]) -> Scenario) {
+/// `body` gets the leader, which is the only node that scrubs, and then the followers.
+fn on_quiet_cluster<const NODES: usize>(
+    body: impl FnOnce(&mut World, [u64; NODES]) + Send + 'static,
+) {
     let run = Run {
         nodes: Some(NODES as u64),
+        is_quiet: true,
         ..Run::default()
     };
     simulate(seed(), run, move |world| {
         world.stop_clients();
         raise_feature_level(world);
+        world.execute(1, Command::TransferTo(1), "a transfer hangs");
         let ids = by_role(world).try_into().unwrap();
-        assert_live(world, &scenario(ids));
+        body(world, ids);
     });
+}
+
+/// `scenario` gets the leader, and then the followers.
+fn on_cluster<const NODES: usize>(scenario: fn([u64; NODES]) -> Scenario) {
+    on_quiet_cluster(move |world, ids| _ = assert_live(world, &scenario(ids)));
 }
 
 fn syncs(id: u64, milliseconds: u64) -> (u64, Lasting) {
@@ -442,5 +234,130 @@ fn no_ttl_runs_while_the_quorum_needs_a_hung_follower() {
         faults: vec![(down, Lasting::Down)],
         late: Some(hung),
         ..Scenario::default()
+    });
+}
+
+#[test]
+fn followers_replace_a_leader_that_is_too_far_away_to_serve() {
+    on_cluster(|[leader, one, other]| Scenario {
+        faults: vec![
+            (leader, Lasting::FarFrom(one, 800)),
+            (leader, Lasting::FarFrom(other, 800)),
+        ],
+        ..Scenario::default()
+    });
+}
+
+#[test]
+fn followers_replace_a_leader_that_they_cannot_connect_to() {
+    on_quiet_cluster(|world, [leader, one, other]| {
+        for follower in [one, other] {
+            inject(world, leader, &Lasting::ClosedTo(follower));
+        }
+        world.pass(PROMISE);
+        for follower in [one, other] {
+            world.execute(follower, Command::Write(1), "a write hangs");
+        }
+    });
+}
+
+#[test]
+fn a_minority_that_gets_no_service_leaves_its_leader_alone() {
+    on_quiet_cluster(|world, [leader, unserved, down]| {
+        let term = highest_term(world);
+        inject(world, leader, &Lasting::ClosedTo(unserved));
+        inject(world, down, &Lasting::Down);
+        // The leader needs the follower that it does not serve.
+        for _ in 0..PROMISE.as_secs() {
+            world.execute(leader, Command::Write(1), "a write hangs");
+            world.pass(ELECTION);
+        }
+        assert_eq!(highest_term(world), term);
+    });
+}
+
+#[test]
+fn an_idle_cluster_is_ready_while_its_followers_are_below_their_reserve() {
+    on_quiet_cluster(|world, [_, one, other]| {
+        // The removal of an expired key would be a write.
+        world.pass(LONGEST_LIFE);
+        for follower in [one, other] {
+            inject(world, follower, &Lasting::LowDisk);
+        }
+        let (mut observer, began) = (Observer::default(), world.sim.elapsed());
+        observer.observe_idle(world, PROMISE);
+        observer.assert_ready_in(began..world.sim.elapsed() - READY_TIME);
+        world.execute(one, Command::Write(1), "a write hangs");
+    });
+}
+
+#[test]
+fn scrubs_do_not_move_the_leadership_of_an_idle_cluster_on_slow_disks() {
+    on_quiet_cluster(|world, ids: [u64; 3]| {
+        // The followers' last syncs are fast ones.
+        world.pass(LONGEST_LIFE);
+        let term = highest_term(world);
+        for id in ids {
+            inject(world, id, &Lasting::Syncs(1_500..1_501));
+        }
+        world.pass(PROMISE);
+        assert_eq!(highest_term(world), term);
+    });
+}
+
+#[test]
+fn ttls_run_on_disks_that_stall_most_of_the_time() {
+    const STALLS: Stalls = Stalls {
+        length: Duration::from_millis(2_500),
+        period: Duration::from_millis(2_900),
+    };
+    on_quiet_cluster(|world, ids: [u64; 3]| {
+        for id in ids {
+            inject(world, id, &Lasting::ErraticDisk(STALLS));
+        }
+        let (mut observer, began) = (Observer::default(), world.sim.elapsed());
+        observer.observe(world, 5 * ELECTION);
+        world.machines[&1].enqueue(Command::KeepWriting);
+        world.pass(LONGEST_LIFE + WRITE_TIME);
+        observer.assert_ttls_ran(began, &Scenario::default());
+    });
+}
+
+#[test]
+fn full_disks_stay_unready_while_keys_are_deleted() {
+    on_quiet_cluster(|world, [leader, _, _]| {
+        for machine in world.machines.values() {
+            machine.set_space(Space::Deletes);
+        }
+        let mut observer = Observer::default();
+        for second in 0..2 * PROMISE.as_secs() {
+            world.execute(leader, Command::Delete, "a delete hangs");
+            if second < PROMISE.as_secs() {
+                world.pass(Duration::from_secs(1));
+            } else {
+                observer.observe_idle(world, Duration::from_secs(1));
+            }
+        }
+        let is_ready = observer.probes().iter().any(|probe| probe.ready);
+        assert!(!is_ready, "{}", observer.chart());
+    });
+}
+
+#[test]
+fn transfers_succeed_under_load_on_slow_disks() {
+    on_quiet_cluster(|world, ids: [u64; 3]| {
+        for id in ids {
+            inject(world, id, &Lasting::Syncs(300..301));
+            world.machines[&id].enqueue(Command::KeepWriting);
+            world.machines[&id].enqueue(Command::KeepWriting);
+        }
+        for successor in [2, 3, 1, 3, 2, 1, 2, 1] {
+            Observer::default().observe(world, 3 * ELECTION);
+            world.execute(
+                successor,
+                Command::TransferTo(successor),
+                "a transfer hangs",
+            );
+        }
     });
 }

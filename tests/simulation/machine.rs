@@ -21,7 +21,7 @@ use crate::clients::Clients;
 use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
 use crate::probes::{self, Probe};
-use crate::space;
+use crate::space::{self, Space};
 
 const PORT: u16 = 7000;
 /// How long a leader may be silent.
@@ -32,6 +32,8 @@ const SERVED: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Reads of each client that are timed.
 const TIMED_READS: u32 = 20;
+/// Between two scrubs, and between two comparisons of the members' data.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of applied entries that stay in a log. So few that a node needs a snapshot after some
@@ -42,6 +44,8 @@ pub(crate) const LOG_KEEP: u64 = 32 << 10;
 pub(crate) enum Command {
     /// Transfer leadership to any other node.
     Transfer,
+    /// Transfer leadership to this node. The first attempt must succeed.
+    TransferTo(u64),
     /// Add a node as a voter.
     Add(u64),
     /// Remove a member.
@@ -64,6 +68,10 @@ pub(crate) enum Command {
     Write(usize),
     /// Begin such a write, which may fail.
     BeginWrite(usize),
+    /// From now on, begin a small write whenever the previous one has ended.
+    KeepWriting,
+    /// Delete a key. The first attempt must succeed.
+    Delete,
     /// Check what `/readyz` checks.
     CheckReadiness,
     /// Check what `/readyz?restart` adds to that.
@@ -81,6 +89,8 @@ pub(crate) struct Machine {
     /// The members of the cluster that it forms, or none if it joins one.
     members: BTreeMap<u64, String>,
     clients: Arc<Clients>,
+    /// See [`Run::is_quiet`](crate::run::Run::is_quiet).
+    is_quiet: bool,
     state: Mutex<State>,
 }
 
@@ -119,6 +129,7 @@ impl Machine {
         disk: SimulatedDisk,
         members: BTreeMap<u64, String>,
         clients: &Arc<Clients>,
+        is_quiet: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -127,6 +138,7 @@ impl Machine {
             dir: Mutex::new(new_dir()),
             members,
             clients: Arc::clone(clients),
+            is_quiet,
             state: Mutex::default(),
         })
     }
@@ -157,13 +169,14 @@ impl Machine {
         self.disk.replace();
     }
 
-    /// Leaves no room even for deletes.
-    pub(crate) fn fill_disk(&self) {
-        space::fill(self.dir.lock().path(), *self.backend.lock());
+    /// Changes the free space of the node's volume.
+    pub(crate) fn set_space(&self, space: Space) {
+        space::set(self.dir.lock().path(), *self.backend.lock(), space);
         // A thread measures the space in real time. A run is repeatable only if it waits for that.
-        let node = self.node().unwrap();
-        while node.status().full.is_none() {
-            std::thread::sleep(POLL_INTERVAL);
+        if let Some(node) = self.node() {
+            while node.status().full.is_none() != matches!(space, Space::Enough) {
+                std::thread::sleep(POLL_INTERVAL);
+            }
         }
     }
 
@@ -262,8 +275,12 @@ impl Machine {
         });
         options.election_timeout = ELECTION;
         options.heartbeat = Duration::from_millis(250);
-        options.compare = Duration::from_secs(5);
-        options.scrub = options.compare;
+        if !self.is_quiet {
+            options.compare = CHECK_INTERVAL;
+        }
+        if !self.is_quiet || self.id == 1 {
+            options.scrub = CHECK_INTERVAL;
+        }
         options.log_keep = LOG_KEEP;
         options.transport = Arc::new(Simulated);
         options.disk = Some(Arc::new(self.disk.clone()));
@@ -273,6 +290,7 @@ impl Machine {
     async fn carry_out(self: &Arc<Self>, node: &Node, command: Command) {
         match command {
             Command::Transfer => drop(node.transfer_leadership(None).await),
+            Command::TransferTo(id) => _ = node.transfer_leadership(Some(id)).await.unwrap(),
             // Both changes of membership continue where they stopped when they are retried.
             Command::Add(id) => {
                 while let Err(error) = node.set_member(id, peer(id), true).await {
@@ -304,6 +322,18 @@ impl Machine {
             Command::BeginWrite(bytes) => {
                 let node = node.clone();
                 tokio::spawn(async move { node.write(large_write(bytes)).await });
+            }
+            Command::KeepWriting => {
+                let node = node.clone();
+                tokio::spawn(async move {
+                    loop {
+                        node.write(large_write(1)).await.unwrap();
+                    }
+                });
+            }
+            Command::Delete => {
+                let key = "large".to_owned();
+                node.write(Request::Delete { key }).await.unwrap();
             }
             Command::CheckReadiness => {
                 let error = node.ready().await.err();

@@ -20,7 +20,7 @@ impl Transport for Simulated {
         async move {
             let first = to.first().ok_or(io::ErrorKind::InvalidInput)?;
             let stream = TcpStream::connect(*first).await?;
-            Ok(Box::new(Limited::new(stream)?) as Box<dyn Connection>)
+            Ok(Box::new(Limited::new(stream, true)?) as Box<dyn Connection>)
         }
         .boxed()
     }
@@ -39,7 +39,10 @@ impl Listener for Listening {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Connection>, SocketAddr)>> {
         async move {
             let (stream, from) = self.0.accept().await?;
-            Ok((Box::new(Limited::new(stream)?) as Box<dyn Connection>, from))
+            Ok((
+                Box::new(Limited::new(stream, false)?) as Box<dyn Connection>,
+                from,
+            ))
         }
         .boxed()
     }

@@ -17,6 +17,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Probe {
     pub(crate) node: u64,
     pub(crate) began: Duration,
+    /// If not set, the probe only checks readiness.
+    pub(crate) writes: bool,
     pub(crate) ready: bool,
     /// Whether the write has succeeded or failed.
     pub(crate) has_ended: bool,
@@ -33,7 +35,8 @@ pub(crate) async fn run(probe: Arc<Mutex<Probe>>, node: Node) {
 }
 
 async fn write_and_watch(probe: &Mutex<Probe>, node: &Node) -> Option<()> {
-    let Probe { began, .. } = *probe.lock();
+    let Probe { began, writes, .. } = *probe.lock();
+    writes.then_some(())?;
     let key = format!("probe/{}/{began:?}", probe.lock().node);
     let transaction = Transaction {
         expect: Vec::new(),

@@ -42,6 +42,8 @@ pub(crate) struct Run {
     pub(crate) nodes: Option<u64>,
     /// How long every message takes, from the start. `None` varies it up to [`LATENCY`].
     pub(crate) latency: Option<Duration>,
+    /// Whether the disks rest while nobody writes: no data is compared, and only node 1 scrubs.
+    pub(crate) is_quiet: bool,
 }
 
 /// The cluster and what is between its nodes.
@@ -52,6 +54,7 @@ pub(crate) struct World {
     pub(crate) rng: StdRng,
     clients: Arc<Clients>,
     next_id: u64,
+    is_quiet: bool,
     lying_disks: bool,
 }
 
@@ -201,6 +204,7 @@ impl World {
             rng,
             clients,
             next_id: 1,
+            is_quiet: run.is_quiet,
             lying_disks: run.lying_disks,
         }
     }
@@ -226,7 +230,7 @@ impl World {
             _ => Backend::Sqlite,
         };
         let disk = SimulatedDisk::new(self.rng.random(), self.lying_disks);
-        let machine = Machine::new(id, backend, disk, members, &self.clients);
+        let machine = Machine::new(id, backend, disk, members, &self.clients, self.is_quiet);
         let host = Arc::clone(&machine);
         self.sim.host(address(id), move || Arc::clone(&host).run());
         self.machines.insert(id, machine);

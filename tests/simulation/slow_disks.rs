@@ -11,6 +11,7 @@ use crate::disk::QUICK;
 use crate::faults::off;
 use crate::machine::{Command, ELECTION, address};
 use crate::run::{Run, World, simulate};
+use crate::space::Space;
 
 pub(crate) const SLOWEST_SYNC_MS: u64 = 3_000;
 const ELECTION_LIMIT: Duration = Duration::from_secs(30);
@@ -187,10 +188,10 @@ fn leadership_rests_if_no_quorum_has_better_disks() {
             world
                 .machines
                 .values()
-                .for_each(|machine| machine.fill_disk())
+                .for_each(|machine| machine.set_space(Space::Nothing))
         },
         |world, _, followers| {
-            world.machines[&followers[0]].fill_disk();
+            world.machines[&followers[0]].set_space(Space::Nothing);
             off(world, followers[1], true);
             off(world, followers[2], true);
         },
@@ -215,7 +216,7 @@ fn leadership_rests_if_no_quorum_has_better_disks() {
 #[test]
 fn no_other_node_may_restart_while_a_follower_of_an_idle_cluster_cannot_store() {
     on_cluster(seed(), Some(3), |world, leader, followers| {
-        world.machines[&followers[0]].fill_disk();
+        world.machines[&followers[0]].set_space(Space::Nothing);
         for (id, is_needed) in [(leader, true), (followers[0], false), (followers[1], true)] {
             world.execute(id, Command::CheckRestart, "a probe hangs");
             assert_eq!(world.machines[&id].not_ready_reason().is_some(), is_needed);

@@ -12,11 +12,24 @@ use parking_lot::Mutex;
 /// The size of every volume, in blocks of 1 MiB.
 const BLOCKS: u64 = 100_000;
 
-/// The data directories that have one block left, with their backends.
-static FULL: Mutex<BTreeMap<PathBuf, Backend>> = Mutex::new(BTreeMap::new());
+/// How much of a volume is free. A node's reserve on it is about 96 MiB.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Space {
+    /// No room even for deletes.
+    Nothing = 1,
+    /// Room for deletes only, on a leader and on a follower.
+    Deletes = 24,
+    /// 90 % of the reserve.
+    Low = 86,
+    /// A little more than the reserve.
+    Enough = 110,
+}
 
-pub(crate) fn fill(dir: &Path, backend: Backend) {
-    FULL.lock().insert(dir.to_owned(), backend);
+/// The data directories that are short of space, with their backends.
+static SHORT: Mutex<BTreeMap<PathBuf, (Backend, Space)>> = Mutex::new(BTreeMap::new());
+
+pub(crate) fn set(dir: &Path, backend: Backend, space: Space) {
+    SHORT.lock().insert(dir.to_owned(), (backend, space));
 }
 
 /// The C library's function of that name, for this program.
@@ -29,10 +42,11 @@ unsafe extern "C" fn statvfs(path: *const libc::c_char, to: *mut libc::statvfs) 
     let path = Path::new(OsStr::from_bytes(
         unsafe { CStr::from_ptr(path) }.to_bytes(),
     ));
-    let is_full = match FULL.lock().get(path) {
+    let free = match SHORT.lock().get(path) {
         // redb would wait for room on the thread that applies entries, which is the simulation's own.
-        Some(Backend::Redb) => std::thread::current().name() == Some("space"),
-        backend => backend.is_some(),
+        Some((Backend::Redb, _)) if std::thread::current().name() != Some("space") => BLOCKS / 2,
+        Some((_, space)) => *space as u64,
+        None => BLOCKS / 2,
     };
     // SAFETY: the caller's promise; all fields are numbers.
     let stat = unsafe {
@@ -41,6 +55,6 @@ unsafe extern "C" fn statvfs(path: *const libc::c_char, to: *mut libc::statvfs) 
     };
     stat.f_frsize = 1 << 20;
     stat.f_blocks = BLOCKS;
-    stat.f_bavail = if is_full { 1 } else { BLOCKS / 2 };
+    stat.f_bavail = free;
     0
 }
