@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What a disk has room for. Ordered from worst to best.
+/// What a member has room for as a follower. Ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum SpaceLevel {
     /// Nothing. A node that is about to stop reports this, too.
     Nothing,
-    /// Less than the reserve is free.
     Deletes,
+    /// A member may have this level although less than its reserve is free. It must not lead then.
     #[default]
     Writes,
     /// At least twice the reserve is free.
@@ -38,10 +38,23 @@ pub(crate) struct Report {
     pub(crate) is_stalled: bool,
     /// From a leader: whether its cluster makes no progress at the moment, so that no TTL may run.
     pub(crate) is_paused: bool,
-    /// From a leader: why no node of its cluster is ready.
+    /// From a leader: why no node of its cluster is ready. From another member: set if its leader has given
+    /// it no service for long.
     pub(crate) outage: Option<String>,
     /// The other voters that have just answered the member, if it was asked for them.
     pub(crate) reaches: Option<BTreeMap<u64, LogProgress>>,
+}
+
+impl Report {
+    /// Whether the member has too little room to take writes as the leader. A member that must not lead
+    /// for another reason counts too, unless it has ample room.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        match self.log.room {
+            SpaceLevel::Nothing | SpaceLevel::Deletes => true,
+            SpaceLevel::Writes => self.apply_time.is_none(),
+            SpaceLevel::Ample => false,
+        }
+    }
 }
 
 #[cfg(test)]

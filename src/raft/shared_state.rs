@@ -7,10 +7,11 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 use tokio::time::{Instant, timeout_at};
 
 use super::disk::health::{HealthChannel, LOCK_TIME, Lock};
@@ -37,6 +38,10 @@ pub(crate) struct SharedState {
     pub(crate) reading: WorkCounter,
     /// The waits for the disk and for commits, as `liveness::disk_stall` last measured them.
     pub(crate) waits: Mutex<Waits>,
+    /// Counts the batches of writes that have added data while this node led.
+    pub(crate) adding_writes: AtomicU64,
+    /// A leadership transfer holds this for writing, to keep new writes out of the log.
+    pub(crate) transfer: RwLock<()>,
     pub(crate) run: RunState,
 }
 
@@ -49,6 +54,8 @@ impl SharedState {
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
             waits: Mutex::default(),
+            adding_writes: AtomicU64::new(0),
+            transfer: RwLock::default(),
             run: RunState::default(),
         }
     }

@@ -220,6 +220,11 @@ impl Measurement {
         self.space.free < self.space.reserved
     }
 
+    /// Whether a follower has room for a write, after earlier writes have `taken` so many bytes.
+    fn admits_replicated(&self, adds: bool, taken: u64) -> bool {
+        taken + self.left_by(adds) < self.room
+    }
+
     /// How much of `room` a write must leave unused. A write that `adds` data leaves one unit for
     /// deletes.
     fn left_by(&self, adds: bool) -> u64 {
@@ -371,7 +376,14 @@ impl SpaceAccount {
         let taken = ledger.unmeasured + unapplied;
         ledger
             .latest
-            .is_none_or(|now| taken + now.left_by(adds) < now.room)
+            .is_none_or(|now| now.admits_replicated(adds, taken))
+    }
+
+    /// Whether a follower accepts writes that add data, once its earlier writes are applied. That needs
+    /// less space than [`Self::check`], so that a follower does not stop before its leader does.
+    pub(crate) fn takes_replicated_writes(&self) -> bool {
+        let latest = self.ledger.lock().latest;
+        latest.is_none_or(|now| now.admits_replicated(true, 0))
     }
 
     /// Counts the `bytes` of writes that a follower has applied as used, until a measurement includes

@@ -29,7 +29,7 @@ const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DiskHealth {
     /// Set while less than the reserve is free, to a message that describes the shortage.
-    pub(super) low: Option<String>,
+    pub(crate) low: Option<String>,
     /// Set while an operation waits for space, to a message that names what ran out and the remedy.
     pub(crate) exhausted: Option<String>,
     /// The leader has recently offered a snapshot that does not fit on the disk.

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use crate::raft::timing::SLOWEST_SYNC;
 use crate::raft_log::work::Work;
 
 /// [`Wait::longest`] remembers a wait for one to two of these periods, so that a slow disk does not look
 /// fast between two syncs.
 const PERIOD: Duration = Duration::from_secs(5);
+
+/// [`Wait::usual`] remembers a wait for one to two times this many polls in which work has completed. It
+/// counts work and not time, because an idle disk shows nothing about its speed.
+const SAMPLES: u32 = 25;
 
 /// This node's waits, one for each kind of work.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,6 +22,8 @@ pub(crate) struct Waits {
     pub(crate) sync: Wait,
     /// The wait for the state machine to apply a batch of entries.
     pub(crate) apply: Wait,
+    /// A leader's wait until it applies its next entry. This is what a client waits for, whatever the cause.
+    pub(crate) writes: Wait,
     /// A leader's wait for the next commit.
     pub(crate) commit: Wait,
     /// A leader's wait until all entries of `awaited` are committed. This is longer than `commit` if a
@@ -24,7 +31,7 @@ pub(crate) struct Waits {
     pub(crate) latency: Wait,
     /// The backlog that `latency` measures. The current backlog replaces it once it is committed.
     awaited: Work,
-    /// How long a leader has committed nothing while no quorum has disk space for writes.
+    /// How long a leader has added no data while no quorum has disk space for writes.
     pub(crate) room: Wait,
 }
 
@@ -51,7 +58,7 @@ pub(crate) struct Wait {
     /// For how long work has been pending, and none has completed.
     pub(crate) current: Duration,
     /// What `current` was when work last completed.
-    pub(crate) previous: Duration,
+    previous: Duration,
     is_pending: bool,
     /// The number of completed operations at the previous poll.
     done: u64,
@@ -59,6 +66,9 @@ pub(crate) struct Wait {
     peaks: [Duration; 2],
     /// How much of the current period has passed.
     in_period: Duration,
+    /// The longest completed wait among the previous [`SAMPLES`], and among the current ones.
+    pub(crate) completed: [Duration; 2],
+    samples: u32,
 }
 
 impl Wait {
@@ -67,6 +77,7 @@ impl Wait {
         self.is_pending = work.asked > work.done;
         if work.done != self.done {
             self.previous = std::mem::take(&mut self.current);
+            self.sample(self.previous);
         } else if self.is_pending {
             self.current += passed;
         } else {
@@ -81,6 +92,23 @@ impl Wait {
         self.peaks[1] = self.peaks[1].max(self.current);
     }
 
+    fn sample(&mut self, wait: Duration) {
+        self.samples += 1;
+        if self.samples == SAMPLES {
+            self.samples = 0;
+            self.completed = [self.completed[1], Duration::ZERO];
+        }
+        // A longer wait is an outage, which says nothing about the work after it.
+        if wait <= SLOWEST_SYNC {
+            self.completed[1] = self.completed[1].max(wait);
+        }
+    }
+
+    /// The longest wait that the latest work has needed, apart from outages.
+    pub(crate) fn usual(&self) -> Duration {
+        self.completed[0].max(self.completed[1])
+    }
+
     /// How long the pending work is likely to wait.
     pub(crate) fn expected(&self) -> Duration {
         if self.is_pending {
@@ -90,9 +118,9 @@ impl Wait {
         }
     }
 
-    /// The longest recent wait.
+    /// The longest recent wait, the current one included.
     pub(crate) fn longest(&self) -> Duration {
-        self.peaks[0].max(self.peaks[1])
+        self.peaks[0].max(self.peaks[1]).max(self.usual())
     }
 }
 
@@ -119,5 +147,19 @@ mod tests {
             let seconds = (wait.current.as_secs(), wait.longest().as_secs());
             assert_eq!(seconds, (current, longest), "{asked}, {done}");
         }
+    }
+
+    #[test]
+    fn a_slow_disk_counts_as_fast_only_after_fast_work() {
+        let (mut wait, second) = (Wait::default(), Duration::from_secs(1));
+        wait.advance(Work { asked: 1, done: 0 }, second);
+        for _ in 0..1_000 {
+            wait.advance(Work { asked: 1, done: 1 }, second);
+        }
+        assert_eq!(wait.longest(), second);
+        for done in 2..2 + 2 * u64::from(SAMPLES) {
+            wait.advance(Work { asked: done, done }, second);
+        }
+        assert_eq!(wait.longest(), Duration::ZERO);
     }
 }

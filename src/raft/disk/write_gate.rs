@@ -209,12 +209,12 @@ impl WriteGate {
         has_room
     }
 
-    /// What this node reports to its peers about its free space.
+    /// What this node has room for as a follower, by the rule that admits a leader's writes.
     pub(crate) fn room(&self, health: &DiskHealth) -> SpaceLevel {
         let is_stopping = self.shared.run.is_about_to_stop();
         if is_stopping || health.exhausted.is_some() || !self.space.takes_deletes() {
             SpaceLevel::Nothing
-        } else if health.low.is_some() {
+        } else if !self.space.takes_replicated_writes() {
             SpaceLevel::Deletes
         } else if self.space.is_ample() {
             SpaceLevel::Ample

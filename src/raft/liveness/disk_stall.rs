@@ -13,19 +13,21 @@
 //!   accepts writes. Slow reads do not prove a fault: even a healthy disk may need seconds to read many
 //!   keys that are not cached.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::join4;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::vote_lease::VoteLease;
-use super::{give_way, observe, replication_stall};
+use super::{give_way, observe, replace_leader, replication_stall};
 use crate::raft::context::Context;
 use crate::raft::disk::health::{DiskHealth, SlowReads, Stall};
 use crate::raft::disk::waits::{Wait, Waits};
+use crate::raft::router::Router;
 use crate::raft::timing::{LONG_HANG, stall_timeout};
 use crate::raft_log::work::Work;
 
@@ -58,8 +60,10 @@ impl StallMonitor {
 }
 
 /// Starts the monitor. The monitor also enables elections: see [`give_way`].
-pub(crate) fn watch(context: &Context, vote_lease: VoteLease) -> StallMonitor {
-    let acting = join3(
+pub(crate) fn watch(router: &Router, vote_lease: VoteLease) -> StallMonitor {
+    let context = &router.context;
+    let acting = join4(
+        replace_leader::run(router.clone()),
         give_way::run(context.clone(), vote_lease),
         give_way::collect_reports(context.clone()),
         replication_stall::watch(context.clone()),
@@ -124,15 +128,19 @@ fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
     waits.sync.advance(work, passed);
     waits.apply.advance(context.shared.applying.work(), passed);
     let metrics = context.raft.metrics().borrow_watched().clone();
-    let done = metrics.local_committed.next_index();
-    let mut commit = Work { asked: done, done };
-    let mut room = commit;
-    if metrics.state == ServerState::Leader {
-        commit.asked = metrics.last_log_index.map_or(0, |last| last + 1);
-        room.asked += u64::from(observe::progress(context).lacks_room());
-    }
-    waits.advance_commits(commit, passed);
-    waits.room.advance(room, passed);
+    let leads = metrics.state == ServerState::Leader;
+    let appended = metrics.last_log_index.map_or(0, |last| last + 1);
+    let entries = |done| Work {
+        asked: if leads { appended } else { done },
+        done,
+    };
+    waits.advance_commits(entries(metrics.local_committed.next_index()), passed);
+    waits
+        .writes
+        .advance(entries(metrics.last_applied.next_index()), passed);
+    let done = context.shared.adding_writes.load(Ordering::Relaxed);
+    let asked = done + u64::from(leads && observe::progress(context).lacks_room());
+    waits.room.advance(Work { asked, done }, passed);
 }
 
 /// The stall to report after a poll. `health` has the stall that was reported so far, and `current` is the

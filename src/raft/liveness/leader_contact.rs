@@ -24,6 +24,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::model::entry::Vote;
@@ -31,7 +32,11 @@ use crate::model::raft_metadata::LogId;
 
 /// What this process has heard from leaders.
 #[derive(Default)]
-pub(crate) struct LeaderContact(Mutex<ContactState>);
+pub(crate) struct LeaderContact {
+    state: Mutex<ContactState>,
+    /// The vote of the leader whose appends must wait: see `replace_leader`.
+    ignored: watch::Sender<Option<Vote>>,
+}
 
 #[derive(Default)]
 struct ContactState {
@@ -43,19 +48,21 @@ struct ContactState {
     /// The latest term in which this node was elected, and when.
     elected: Option<(u64, Instant)>,
     admitted: bool,
+    /// Whether the leader has given this node no service for long: see `replace_leader`.
+    is_unserved: bool,
 }
 
 impl LeaderContact {
     /// Notes that this node leads.
     pub(crate) fn record_own_leadership(&self) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.heard = Some(Instant::now());
         state.admitted = true;
     }
 
     /// Notes that this node was elected in `term`. Only the first call for a term counts.
     pub(crate) fn record_election(&self, term: u64) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.elected.is_none_or(|(known, _)| known != term) {
             state.elected = Some((term, Instant::now()));
         }
@@ -63,13 +70,13 @@ impl LeaderContact {
 
     /// How long ago this node was elected in `term`; `None` if that is not recorded yet.
     pub(crate) fn time_since_election(&self, term: u64) -> Option<Duration> {
-        let (known, at) = self.0.lock().elected?;
+        let (known, at) = self.state.lock().elected?;
         (known == term).then(|| at.elapsed())
     }
 
     /// Notes an append from the leader with `vote`, which has committed its log up to `committed`.
     pub(crate) fn record_append(&self, vote: Vote, committed: Option<LogId>) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.heard = Some(Instant::now());
         match state.first_append {
             Some((leader, committed_at_first)) if leader == vote => {
@@ -81,14 +88,39 @@ impl LeaderContact {
         }
     }
 
+    pub(super) fn set_unserved(&self, is_unserved: bool) {
+        self.state.lock().is_unserved = is_unserved;
+    }
+
+    pub(super) fn is_unserved(&self) -> bool {
+        self.state.lock().is_unserved
+    }
+
+    /// Sets the leader whose appends must wait. Returns whether that is a change.
+    pub(super) fn ignore(&self, leader: Option<Vote>) -> bool {
+        self.ignored.send_replace(leader) != leader
+    }
+
+    /// Returns once this node does not ignore the leader with `vote`.
+    pub(crate) async fn until_heeded(&self, vote: Vote) {
+        if *self.ignored.borrow() == Some(vote) {
+            // This cannot fail, because `self` holds the sender.
+            let _ = self
+                .ignored
+                .subscribe()
+                .wait_for(|it| *it != Some(vote))
+                .await;
+        }
+    }
+
     /// Whether this process is admitted, as the module's comment defines it.
     pub(crate) fn is_admitted(&self) -> bool {
-        self.0.lock().admitted
+        self.state.lock().admitted
     }
 
     /// How long ago this process last heard any leader, itself included; `None` if it never has.
     pub(crate) fn silence(&self) -> Option<Duration> {
-        self.0.lock().heard.map(|at| at.elapsed())
+        self.state.lock().heard.map(|at| at.elapsed())
     }
 }
 

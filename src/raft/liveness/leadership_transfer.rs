@@ -1,8 +1,8 @@
 //! Leadership transfer, and the checks of whether this node leads.
 //!
-//! The leader announces its successor to the voters. From then on it accepts no writes and sends no
-//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and commits
-//! them. The old leader applies those entries as a follower, and answers their clients.
+//! The leader holds new writes back until its successor has all entries. Then it announces the successor to
+//! the voters, and from then on accepts no writes and sends no heartbeats. The successor asks for votes,
+//! and commits those entries. The old leader applies them as a follower, and answers their clients.
 //!
 //! If the successor fails during the transfer, the voters elect a leader after the usual timeout, and the
 //! old leader may stand, too. So a failed transfer never needs an operator.
@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::observe::{self};
+use super::observe;
 use crate::protocol::peer::{Call, CommandRefusal, PeerResponse};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
@@ -28,6 +28,10 @@ const TRANSFER_TIMEOUTS: u32 = 4;
 
 /// The longest that a transfer may take, however long the election timeout is.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
+
+/// How long writes are held back for the successor. Their clients wait for a leader for twice as long, which
+/// leaves time for the election.
+const MATCH_TIME: Duration = Duration::from_millis(2_500);
 
 /// How long until the next check for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -182,12 +186,15 @@ pub(crate) async fn transfer(
     if successor == me {
         return Ok(Leadership { leader: me, term });
     }
+    let no_new_writes = context.shared.transfer.write().await;
+    wait_until_matched(raft, successor).await?;
     tracing::info!(
         target: "aspen::raft::liveness",
         "Handing leadership over to node {successor}"
     );
     let triggered = raft.trigger().transfer_leader(successor).await;
     triggered.map_err(|_| CommandRefusal::NotLeader)?;
+    drop(no_new_writes);
     let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
     let Ok(Some(Leadership { leader, term })) = elected.await else {
         return Err(CommandRefusal::NotYet(format!(
@@ -204,6 +211,27 @@ pub(crate) async fn transfer(
         return Err(CommandRefusal::NotYet(reason));
     }
     Ok(Leadership { leader, term })
+}
+
+/// Waits until `successor` has stored all of this leader's entries. Once the transfer is announced, openraft
+/// waits only for a fraction of an election timeout, and then leaves the cluster to an ordinary election.
+async fn wait_until_matched(raft: &Raft, successor: u64) -> Result<(), CommandRefusal> {
+    let has_all = |metrics: &RaftMetrics<Types>| {
+        observe::matched(metrics, successor).map(|id| id.index()) >= metrics.last_log_index
+    };
+    let waiting = raft.wait(Some(MATCH_TIME));
+    let matched = waiting.metrics(
+        |it| it.state != ServerState::Leader || has_all(it),
+        "matched",
+    );
+    let has_matched = matched.await.is_ok();
+    leader_metrics(raft)?;
+    if !has_matched {
+        return Err(CommandRefusal::Refused(format!(
+            "node {successor} has not stored the last entries in time; its disk or its link is slow"
+        )));
+    }
+    Ok(())
 }
 
 /// Waits for a leader in a later term than `term`; `None` when the node stops.

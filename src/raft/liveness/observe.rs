@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
 
+use super::leadership_transfer::is_leader;
 use super::progress::{ClusterProgress, Peer};
 use crate::protocol::peer::{PeerResponse, encode};
 use crate::protocol::report::{Report, SpaceLevel};
@@ -72,8 +73,9 @@ fn own_state(context: &Context) -> Report {
     let waits = *context.shared.waits.lock();
     // A lock on the database does not rule this node out as leader. It counts only through the wait that it
     // causes, so a brief lock causes no leadership transfer.
-    let may_lead =
-        context.shared.corruption.now().is_none() && context.peers.replication_stall().is_none();
+    let may_lead = health.low.is_none()
+        && context.shared.corruption.now().is_none()
+        && context.peers.replication_stall().is_none();
     let mut report = Report {
         apply_time: may_lead.then(|| waits.apply.longest()),
         is_stalled: health.unresponsive().is_some(),
@@ -87,9 +89,15 @@ fn own_state(context: &Context) -> Report {
 
 pub(crate) fn own_report(context: &Context) -> Report {
     let progress = progress(context);
+    let outage = if is_leader(&context.raft) {
+        progress.outage()
+    } else {
+        let is_unserved = context.peers.local().leader_contact.is_unserved();
+        is_unserved.then(|| format!("node {} gets no service from a leader", context.id))
+    };
     Report {
         is_paused: progress.is_paused(),
-        outage: progress.outage(),
+        outage,
         ..progress.own
     }
 }
@@ -167,7 +175,7 @@ pub(crate) fn disk_state(context: &Context) -> PeerResponse {
     let delay = stall_timeout(context.election_timeout) / 2;
     let is_prompt = context.shared.waits.lock().for_disk() < delay && !report.is_stalled;
     PeerResponse::Disk {
-        writes: report.log.room >= SpaceLevel::Writes && report.log.waited < delay,
+        writes: !report.is_short_of_space() && report.log.waited < delay,
         leads: report.log.room == SpaceLevel::Ample && report.apply_time.is_some() && is_prompt,
     }
 }

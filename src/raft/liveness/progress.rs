@@ -26,7 +26,7 @@ const CHECKPOINT_SYNCS: u32 = 8;
 /// deletes, and a purge of the log often makes room again.
 const NO_ROOM_TIME: Duration = Duration::from_secs(30);
 
-/// TTLs stop when the current wait is this much longer than the previous one. This is longer than the
+/// TTLs stop when the current wait is this much longer than usual. This is longer than the
 /// interval at which the TTL clock asks for the leader's report, so the clock sees every commit.
 const OVERDUE: Duration = Duration::from_millis(300);
 
@@ -37,6 +37,11 @@ const MAX_LAG: u64 = 1_000;
 /// Whether a member counts as reachable after this `silence`; false if it has never answered.
 pub(crate) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
     silence.is_some_and(|silence| silence <= election_timeout)
+}
+
+/// Whether a member with this `log` can be a part of a working quorum.
+pub(super) fn can_store(log: &LogProgress) -> bool {
+    log.room >= SpaceLevel::Writes && log.sync_time <= SLOWEST_SYNC
 }
 
 /// What a node knows of its cluster at one moment.
@@ -123,7 +128,7 @@ impl ClusterProgress {
         let report = self.others.get(&id)?.report.as_ref()?;
         // A leader that lacks space gives way only to a member with ample space. Without this margin, nodes
         // whose free space hovers around the reserve would pass leadership back and forth.
-        if self.own.log.room < SpaceLevel::Writes && report.log.room < SpaceLevel::Ample {
+        if self.own.is_short_of_space() && report.log.room < SpaceLevel::Ample {
             return None;
         }
         let mut logs = report.reaches.clone()?;
@@ -141,21 +146,24 @@ impl ClusterProgress {
         self.waits.for_disk().max(self.waits.commit.current)
     }
 
-    /// Whether the quorum that this leader reaches has too little room for writes.
+    /// Whether this leader, or the quorum that it reaches, has too little room for writes.
     pub(crate) fn lacks_room(&self) -> bool {
         let time = self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| log.waited);
-        time.is_none()
+        self.own.is_short_of_space() || time.is_none()
     }
 
-    /// Whether this leader should look for a [better one](Self::better_leader).
+    /// Whether this leader should look for a [better one](Self::better_leader). Other slow work than
+    /// writes is no reason, until the node begins to refuse writes for it: the members have not done that
+    /// work, so their disks may be just as slow.
     pub(crate) fn is_in_trouble(&self) -> bool {
-        self.own_commit_time().is_none() || self.waited() >= self.stall_timeout
+        self.own_commit_time().is_none()
+            || self.waits.writes.current >= self.stall_timeout
+            || self.waits.for_disk() >= LONG_HANG
     }
 
     /// Whether this node would be a bad leader, whatever the others are like.
     pub(crate) fn is_unfit(&self) -> bool {
-        let log = self.own.log;
-        self.own.apply_time.is_none() || log.room < SpaceLevel::Writes || log.sync_time >= TOO_SLOW
+        self.own.apply_time.is_none() || !can_store(&self.own.log)
     }
 
     /// The voter that should lead instead of this node, if any. That voter must be so much better that it
@@ -246,17 +254,13 @@ impl ClusterProgress {
         ))
     }
 
-    /// Whether a write on this leader would take longer than usual. TTLs do not run then, because clients
-    /// could not renew their keys in time.
+    /// Whether clients could not renew their keys in time, so that no TTL may run: a write waits longer than
+    /// usual, or the disks of each quorum hang or are full.
     pub(super) fn is_paused(&self) -> bool {
-        let Waits {
-            log, apply, commit, ..
-        } = self.waits;
-        let previous = [log, apply, commit].map(|wait| wait.previous).into_iter();
-        let usual = previous.filter(|time| *time <= SLOWEST_SYNC).max();
-        let limit = usual.unwrap_or_default() + OVERDUE;
+        let writes = self.waits.writes;
         let quorum = self.quorum_time(self.id, &self.logs(), SpaceLevel::Deletes, |log| log.waited);
-        quorum.is_none_or(|waited| waited.max(self.waited()) > limit)
+        writes.current > writes.usual() + OVERDUE
+            || quorum.is_none_or(|waited| waited > SLOWEST_SYNC)
     }
 
     /// Whether member `id` has recently needed half of the stall timeout for a sync.
@@ -297,10 +301,7 @@ impl ClusterProgress {
             Some(report) if report.is_stalled => Some(format!("the disk of node {id} is stalled")),
             // A full voter counts only while the leader has space. If the leader is full too, a restart
             // stops no writes, and the operator may need the restart to move to a larger disk.
-            Some(report)
-                if report.log.room < SpaceLevel::Writes
-                    && self.own.log.room >= SpaceLevel::Writes =>
-            {
+            Some(report) if report.is_short_of_space() && !self.own.is_short_of_space() => {
                 Some(format!("node {id} is stopping, or its disk is full"))
             }
             Some(_) => None,

@@ -307,6 +307,7 @@ pub(crate) fn receive(
             match decode_and_check(&raft, &local, &message, from) {
                 Ok(append) => {
                     let vote = to_vote(&append.vote);
+                    local.leader_contact.until_heeded(vote).await;
                     if !is_outdated(&raft, &vote) {
                         let committed = append.leader_commit.as_ref().map(to_log_id);
                         local.leader_contact.record_append(vote, committed);

@@ -33,27 +33,50 @@ pub(crate) fn longest_transfer(bytes: usize) -> Duration {
 
 /// When data last flowed; a cheap handle.
 #[derive(Clone, Default)]
-pub(crate) struct Traffic(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct Traffic(Arc<Mutex<LastData>>);
+
+#[derive(Default)]
+struct LastData {
+    /// In either direction.
+    flowed: Option<Instant>,
+    received: Option<Instant>,
+}
 
 impl Traffic {
     /// Wraps `stream` so that its large reads and writes count as flowing data.
     pub(crate) fn observe<S: Connection>(&self, stream: S) -> impl Connection + use<S> {
-        let traffic = self.clone();
-        let record = move |bytes: &[u8]| {
+        let (reads, writes) = (self.clone(), self.clone());
+        let on_read = move |bytes: &[u8]| {
             if bytes.len() >= DATA_BYTES {
-                traffic.record_data();
+                let now = Some(Instant::now());
+                *reads.0.lock() = LastData {
+                    flowed: now,
+                    received: now,
+                };
             }
         };
-        InspectReader::new(InspectWriter::new(stream, record.clone()), record)
+        let on_write = move |bytes: &[u8]| {
+            if bytes.len() >= DATA_BYTES {
+                writes.record_data();
+            }
+        };
+        InspectReader::new(InspectWriter::new(stream, on_write), on_read)
     }
 
     pub(super) fn record_data(&self) {
-        *self.0.lock() = Some(Instant::now());
+        self.0.lock().flowed = Some(Instant::now());
+    }
+
+    pub(crate) fn has_received_within(&self, time: Duration) -> bool {
+        self.0
+            .lock()
+            .received
+            .is_some_and(|at| at.elapsed() <= time)
     }
 
     /// When to give up on a message of so many `bytes`, unless more data flows until then.
     pub(super) fn deadline(&self, began: Instant, limit: Duration, bytes: usize) -> Instant {
-        let last_data = self.0.lock().unwrap_or(began);
+        let last_data = self.0.lock().flowed.unwrap_or(began);
         last_data.clamp(began, began + longest_transfer(bytes)) + limit
     }
 

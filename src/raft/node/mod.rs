@@ -209,7 +209,7 @@ impl Node {
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let lag = OwnLag::default();
         Ok(Self(Arc::new(RunningNode {
-            stall_monitor: disk_stall::watch(&context, vote_lease),
+            stall_monitor: disk_stall::watch(&router, vote_lease),
             change_reporter: report_changes::start(&context),
             maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&last_given)),
             last_given,

@@ -324,17 +324,23 @@ impl Router {
         confirmed.unwrap_or(Err(RequestError::Timeout))
     }
 
-    /// Confirms a read for a readiness probe. Unlike [`Self::confirm`], it does not wait for a leader
-    /// to be elected, and it fails if the leader reports an outage. It also succeeds if this node knows
-    /// the read index to be committed and only waits for a slow sync of its own log.
-    pub(super) async fn confirm_ready(&self) -> Result<(), RequestError> {
+    /// Checks that the leader serves, and returns its read index. Does not wait for a leader to be
+    /// elected, and fails if the leader reports an outage.
+    pub(super) async fn ask_for_service(&self) -> Result<LogId, RequestError> {
         let upto = self
             .ask_for_read_index(Confirmation::Majority, REQUEST_TIME)
             .await?;
         let upto = upto.ok_or_else(|| self.no_leader_error())?;
-        if let Some(outage) = self.leaders_report().await.and_then(|report| report.outage) {
-            return Err(RequestError::Stalled(outage));
+        match self.leaders_report().await.and_then(|report| report.outage) {
+            Some(outage) => Err(RequestError::Stalled(outage)),
+            None => Ok(upto),
         }
+    }
+
+    /// Confirms a read for a readiness probe. Unlike [`Self::confirm`], it also succeeds if this node knows
+    /// the read index to be committed and only waits for a slow sync of its own log.
+    pub(super) async fn confirm_ready(&self) -> Result<(), RequestError> {
+        let upto = self.ask_for_service().await?;
         let only_sync_is_missing = async {
             while self.context.shared.waits.lock().log.longest() < SLOW_SYNC
                 || !self.has_committed(upto)

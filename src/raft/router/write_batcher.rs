@@ -2,6 +2,7 @@
 //! that arrive meanwhile go in the next message.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -101,6 +102,7 @@ impl Router {
             _ = self.context.shared.unlocked() => {}
             () = self.until_deposed(self.context.id) => {}
         }
+        drop(self.context.shared.transfer.read().await);
         if let Some(result) = self.write_refusal() {
             return vec![result; count];
         }
@@ -129,6 +131,13 @@ impl Router {
                 }
                 Err(refusal) => results.extend(requests.next().map(|_| refusal)),
             }
+        }
+        let mut outcomes = space_requests.iter().zip(&results);
+        if outcomes.any(|(it, result)| it.adds && matches!(result, WriteResult::Written { .. })) {
+            self.context
+                .shared
+                .adding_writes
+                .fetch_add(1, Ordering::Relaxed);
         }
         results
     }

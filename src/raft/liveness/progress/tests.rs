@@ -74,19 +74,25 @@ fn a_leader_gives_way_only_to_a_clearly_better_quorum() {
 
 #[test]
 fn ttls_pause_while_a_write_would_wait_longer_than_usual() {
-    for (states, usual, expected) in [
-        (&[0, 0, DOWN][..], 0, false),
-        (&[0, 0, 9_000], 0, false),
-        (&[FULL, FULL, FULL], 0, false),
-        (&[0, 500, DOWN], 0, true),
-        (&[500, 0, 0], 0, true),
-        (&[0, DOWN, DOWN], 0, true),
-        (&[0, 2_900, DOWN], 3_000, false),
-        (&[0, 2_900, DOWN], 14_000, true),
+    for (states, waited, usual, expected) in [
+        (&[0, 0, DOWN][..], 0, 0, false),
+        (&[0, 0, 9_000], 0, 0, false),
+        (&[FULL, FULL, FULL], 0, 0, false),
+        (&[0, 500, DOWN], 500, 0, true),
+        (&[500, 0, 0], 500, 0, true),
+        (&[0, DOWN, DOWN], 0, 0, true),
+        (&[0, 2_900, DOWN], 2_900, 3_000, false),
+        (&[0, 2_900, DOWN], 0, 0, false),
+        (&[0, 4_000, DOWN], 0, 0, true),
     ] {
         let mut progress = cluster(states);
-        progress.waits.commit.previous = Duration::from_millis(usual);
-        assert_eq!(progress.is_paused(), expected, "{states:?}, {usual}");
+        progress.waits.writes.current = Duration::from_millis(waited);
+        progress.waits.writes.completed[0] = Duration::from_millis(usual);
+        assert_eq!(
+            progress.is_paused(),
+            expected,
+            "{states:?}, {waited}, {usual}"
+        );
     }
 }
 
