@@ -19,7 +19,7 @@ pub struct Overrides {
     pub data_dir: Option<OsString>,
     /// Address of the HTTP API
     #[arg(long, value_name = "IP:PORT")]
-    pub(crate) http_addr: Option<OsString>,
+    pub http_addr: Option<OsString>,
     /// State machine: sqlite, redb (deprecated) or memory
     #[arg(long, value_name = "BACKEND")]
     pub storage_backend: Option<OsString>,
