@@ -1,5 +1,6 @@
 //! Reads all sources, merges them, and checks the result.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +9,7 @@ use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
+use super::merged::Merged;
 use super::settings::Settings;
 use super::sources::credentials::credential_prefixes;
 use super::sources::fragments::{self, ConfigSource, Fragment, Origin};
@@ -16,7 +18,6 @@ use super::sources::{self, config_file};
 use super::values::MIN_NODE_ID;
 use super::{
     ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, legacy_unit,
-    origin_of,
 };
 
 /// Where a configuration is loaded from, apart from the environment.
@@ -85,16 +86,19 @@ impl Loader<'_> {
             .and(command_line.legacy);
         legacy.skipped = skipped;
         legacy.lowered_heartbeat = fit_heartbeat(&mut given);
-        let mut figment = fragments::merge(&given, environment.members_origin.is_some());
+        let mut merged = fragments::merge(&given, environment.members_origin.is_some());
         // The one default that depends on another value.
-        let id = figment.extract_inner("node.id").unwrap_or(MIN_NODE_ID);
+        let id = merged
+            .figment()
+            .extract_inner("node.id")
+            .unwrap_or(MIN_NODE_ID);
         let fallback = ConfigSource::default_data_dir(variables, id);
         for fragment in &fallback.fragments {
-            figment = figment.join(fragment);
+            merged = merged.with_fallback(fragment);
         }
-        let adopted_id = self.id_to_adopt(&given, &figment);
+        let adopted_id = self.id_to_adopt(&given, merged.figment());
         if let Some(id) = adopted_id {
-            figment = figment.merge(AdoptedId(id));
+            merged = merged.with(AdoptedId(id));
         }
 
         let problems = [
@@ -109,19 +113,20 @@ impl Loader<'_> {
         .concat();
         let unreadable = credentials.unreadable_secrets;
         let empty_variables = sources::environment::empty_variables(variables);
-        let is_set = |key: &str| figment.contains(key) || unreadable.iter().any(|it| it == key);
+        let is_set =
+            |key: &str| merged.value(key).is_some() || unreadable.iter().any(|it| it == key);
         let empty_secrets = empty_secrets(&empty_variables, is_set);
         let file = file.map(|(path, _)| path);
         let consent = consent_to_open_port(file.as_deref(), legacy.has_file, &given);
         let (settings, mut conflicts) =
-            settings_of(&figment, problems, unreadable, reader, &consent)?;
+            settings_of(&merged, problems, unreadable, reader, &consent)?;
         if reader == ReadBy::Node {
             conflicts.extend(empty_secrets);
         }
         let loaded = LoadedConfig {
             settings,
             file,
-            figment,
+            merged,
             given,
             files_with_secrets: &from_file.files_with_secrets | &environment.files_with_secrets,
             members_origin: environment.members_origin,
@@ -196,13 +201,13 @@ pub(super) fn extraction_problems(errors: figment::Error) -> Vec<ConfigProblem> 
 
 /// The settings and their conflicts, unless something is wrong with a value.
 fn settings_of(
-    figment: &Figment,
+    merged: &Merged,
     mut problems: Vec<ConfigProblem>,
     unreadable_secrets: Vec<String>,
     reader: ReadBy,
     consent: &str,
 ) -> Result<(Settings, Vec<ConfigProblem>), ConfigError> {
-    let settings: Settings = match figment.extract() {
+    let settings: Settings = match merged.figment().extract() {
         Ok(settings) => settings,
         Err(errors) => {
             problems.extend(extraction_problems(errors));
@@ -222,8 +227,8 @@ fn settings_of(
     // the service can read the secret. Such a conflict is not reported. After a problem without a
     // key (invalid TOML, an unknown variable), any value may be missing, so none is reported.
     let has_problem_without_key = problems.iter().any(|problem| problem.key.is_none());
-    let mut unavailable_keys = unreadable_secrets;
-    unavailable_keys.retain(|key| figment.find_value(key).is_err());
+    let mut unavailable_keys = BTreeSet::from_iter(unreadable_secrets);
+    unavailable_keys.retain(|key| merged.value(key).is_none());
     unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     let conflicts = match reader {
         ReadBy::Node => cross_key_checks::conflicts(&settings, consent),
@@ -238,7 +243,7 @@ fn settings_of(
             .any(|key| unavailable_keys.contains(key));
         if !has_problem_without_key && !is_consequence {
             problems.push(ConfigProblem {
-                place: origin_of(figment, &conflict.key),
+                place: merged.origin(&conflict.key),
                 key: Some(conflict.key),
                 message: conflict.message,
             });

@@ -24,8 +24,6 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use figment::Figment;
-
 pub(crate) mod backup_origins;
 mod clients;
 pub(crate) mod cluster_file;
@@ -39,6 +37,7 @@ mod legacy_rules;
 pub(crate) mod legacy_unit;
 mod loader;
 pub(crate) mod log_filter;
+mod merged;
 mod report;
 pub(crate) mod rewrite;
 pub(crate) mod settings;
@@ -149,7 +148,7 @@ pub struct LoadedConfig {
     pub(crate) file: Option<PathBuf>,
     /// The configuration file if a secret is written in it, and the files that `KEY_file` names.
     pub(crate) files_with_secrets: BTreeSet<PathBuf>,
-    figment: Figment,
+    merged: merged::Merged,
     /// All values from the file, the credentials, the environment and the command line, lowest
     /// precedence first.
     given: Vec<Fragment>,
@@ -271,14 +270,6 @@ fn load_with(
     loader.load(environment).and_then(without_conflicts)
 }
 
-fn origin_of(figment: &Figment, path: &str) -> String {
-    let metadata = figment.find_metadata(path);
-    metadata.map_or_else(
-        || Origin::Default.to_string(),
-        |found| found.name.to_string(),
-    )
-}
-
 /// A value from one source that another source overrides with a different value. The node logs it
 /// at start. Values are as TOML writes them; secret ones are not shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -342,18 +333,18 @@ impl LoadedConfig {
     /// The values that one source gives and another overrides with a different value.
     pub(crate) fn contradictions(&self) -> Vec<Contradiction> {
         let overridden = self.given.iter().filter_map(|fragment| {
-            let value = self.figment.find_value(&fragment.path).ok();
-            let origin = match (&value, &self.members_origin) {
+            let value = self.merged.value(&fragment.path);
+            let origin = match (value, &self.members_origin) {
                 (Some(value), _) if *value == fragment.value => return None,
                 (None, Some(members)) => members.to_string(),
-                _ => origin_of(&self.figment, &fragment.path),
+                _ => self.merged.origin(&fragment.path),
             };
             let shown = |value| report::shown(fragment.key, value);
             Some(Contradiction {
                 key: fragment.path.clone(),
                 given: shown(&fragment.value),
                 given_by: fragment.origin.clone(),
-                value: value.as_ref().map_or_else(|| "not set".into(), shown),
+                value: value.map_or_else(|| "not set".into(), shown),
                 origin,
             })
         });
@@ -365,6 +356,6 @@ impl LoadedConfig {
     /// `command line --node-id` or `default`.
     #[must_use]
     pub fn origin(&self, key: &str) -> String {
-        origin_of(&self.figment, key)
+        self.merged.origin(key)
     }
 }

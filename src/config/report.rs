@@ -81,10 +81,10 @@ impl LoadedConfig {
         let mut rows = Vec::new();
         let mut push = |key, path: String| {
             // A table gets no row of its own; the keys inside it do.
-            let value = self.figment.find_value(&path).ok();
+            let value = self.merged.value(&path);
             if let Some(value) = value.filter(|value| value.as_dict().is_none()) {
                 let origin = self.origin(&path);
-                rows.push((path, shown(key, &value), origin));
+                rows.push((path, shown(key, value), origin));
             }
         };
         for key in KEYS.iter().filter(|key| !key.path.contains(ANY_ID)) {
@@ -107,7 +107,7 @@ impl LoadedConfig {
     fn unset_keys(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let is_unset = |key: &&Key| {
             let settable = !matches!(key.kind, SettingKind::Record) && !key.path.contains(ANY_ID);
-            settable && !self.figment.contains(key.path)
+            settable && self.merged.value(key.path).is_none()
         };
         KEYS.iter().filter(is_unset).map(|key| (key.path, key.doc))
     }

@@ -62,7 +62,7 @@ impl ConfigSource {
         let mut source = Self::default();
         if bytes.len() as u64 > MAX_FILE {
             let message = format!("found a file of more than {MAX_FILE} bytes, expected less");
-            source.refuse(&locate(path, "", 0), None, message);
+            source.refuse(&Lines::of(path, "").locate(0), None, message);
             return source;
         }
         let text = &match encoding::decode(bytes) {
@@ -79,11 +79,11 @@ impl ConfigSource {
                 return source;
             }
         };
+        let lines = Lines::of(path, text);
         match toml_edit::Document::parse(text.as_str()) {
             Ok(document) => {
-                let place = |span: Option<Range<usize>>| {
-                    locate(path, text, span.map_or(0, |span| span.start))
-                };
+                let place =
+                    |span: Option<Range<usize>>| lines.locate(span.map_or(0, |span| span.start));
                 source.legacy.has_file = legacy::file::is_legacy(&document);
                 source.walk(&[], document.as_table(), text, &place);
             }
@@ -95,22 +95,40 @@ impl ConfigSource {
                 {
                     message.push_str(&format!(" {}", one_line(key)));
                 }
-                source.refuse(&locate(path, text, start), None, message);
+                source.refuse(&lines.locate(start), None, message);
             }
         }
         source
     }
 }
 
-/// The line and column of a byte offset in `text`. The offset may be the end of `text`.
-fn locate(path: &Path, text: &str, offset: usize) -> Origin {
-    let before = text.get(..offset).unwrap_or(text);
-    let before = before.strip_prefix('\u{feff}').unwrap_or(before);
-    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-    Origin::File {
-        path: path.to_owned(),
-        line: before.matches('\n').count() + 1,
-        column: before.get(line_start..).unwrap_or_default().chars().count() + 1,
+/// Turns byte offsets in a file's text into lines and columns.
+struct Lines<'a> {
+    path: &'a Path,
+    text: &'a str,
+    /// The offset at which each line begins.
+    starts: Vec<usize>,
+}
+
+impl<'a> Lines<'a> {
+    fn of(path: &'a Path, text: &'a str) -> Self {
+        let later = text.match_indices('\n').map(|(at, _)| at + 1);
+        let starts = std::iter::once(0).chain(later).collect();
+        Self { path, text, starts }
+    }
+
+    /// `offset` may be the end of the text.
+    fn locate(&self, offset: usize) -> Origin {
+        let line = self.starts.partition_point(|start| *start <= offset);
+        let before = self
+            .text
+            .get(self.starts[line - 1]..offset)
+            .unwrap_or_default();
+        Origin::File {
+            path: self.path.to_owned(),
+            line,
+            column: before.trim_start_matches('\u{feff}').chars().count() + 1,
+        }
     }
 }
 

@@ -2,20 +2,21 @@
 //! fragment is checked alone, while its place is still known. figment then merges the fragments by
 //! precedence and remembers the origin of each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 
 use figment::value::{Dict, Map, Value};
-use figment::{Figment, Metadata, Profile, Provider};
+use figment::{Metadata, Profile, Provider};
 use toml_edit::TableLike;
 
 use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
 use crate::config::keys::value_types::{Diagnostic, Raw, Reading, SettingKind};
 use crate::config::legacy::LegacySettings;
+use crate::config::merged::Merged;
 use crate::input::words::{self, ParseError};
 
 /// The path of the table of members. One environment variable can set the whole table.
@@ -362,23 +363,22 @@ fn problem(origin: &Origin, key: Option<String>, message: String) -> ConfigProbl
 
 /// The fragments of `given` that no later one overrides.
 pub(crate) fn effective(given: &[Fragment]) -> impl Iterator<Item = &Fragment> {
-    let is_last = |(at, fragment): &(usize, &Fragment)| {
-        given[at + 1..].iter().all(|it| it.path != fragment.path)
-    };
+    let last = BTreeMap::from_iter(given.iter().enumerate().map(|(at, it)| (&it.path, at)));
+    let is_last = move |(at, fragment): &(usize, &Fragment)| last[&fragment.path] == *at;
     given.iter().enumerate().filter(is_last).map(|(_, it)| it)
 }
 
 /// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
 /// `replaces_members` is true, the environment sets the whole table of members, and the members in
 /// the file are left out.
-pub(crate) fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
+pub(crate) fn merge(given: &[Fragment], replaces_members: bool) -> Merged {
     let is_replaced = |fragment: &Fragment| {
         let in_file = matches!(fragment.origin, Origin::File { .. });
         replaces_members && in_file && is_member(&fragment.path)
     };
     let defaults = ConfigSource::defaults().fragments;
     let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
-    all.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
+    Merged::of(&Vec::from_iter(all))
 }
 
 /// Whether a path is inside the table of members.

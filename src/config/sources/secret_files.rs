@@ -1,5 +1,6 @@
 //! Reads secrets from the files that `KEY_file` names.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -31,11 +32,12 @@ impl ConfigSource {
                 self.files_with_secrets.insert(path.clone());
             }
         }
+        let mut set = BTreeSet::from_iter(self.fragments.iter().map(|it| it.path.clone()));
         for file in std::mem::take(&mut self.secret_files) {
             let (key, origin) = (file.key, file.origin);
             let secret_key = file.path.trim_end_matches(FILE_SUFFIX);
             let path = PathBuf::from(file.value.as_str().unwrap_or_default());
-            let message = if self.fragments.iter().any(|it| it.path == secret_key) {
+            let message = if set.contains(secret_key) {
                 format!("found {0} and {0}{FILE_SUFFIX}, expected one", secret_key)
             } else {
                 match open(&path, &origin, reader).and_then(secret::read) {
@@ -45,6 +47,7 @@ impl ConfigSource {
                     Ok(text) => {
                         self.add(key, secret_key.into(), Raw::Text(&text), origin);
                         self.files_with_secrets.insert(path);
+                        set.insert(secret_key.to_owned());
                         continue;
                     }
                     Err(_) if reader == ReadBy::Client => continue,
