@@ -2,6 +2,7 @@
 //!
 //! Source of the layout: <https://sqlite.org/fileformat2.html>.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -49,6 +50,8 @@ pub(crate) struct PageFile<'a> {
     pub(crate) has_checksums: bool,
     /// Whether the write-ahead log goes on after its last complete commit, so that any page may be outdated.
     pub(crate) has_unread_frames: bool,
+    /// By page number, whether the page has passed its page checksum. This saves a pass over the file.
+    passed: RefCell<Vec<bool>>,
 }
 
 /// The pages on the free list. A free page keeps its former content, so it can look like a page in use.
@@ -119,6 +122,7 @@ impl<'a> PageFile<'a> {
             usable_bytes: page_bytes,
             has_checksums: false,
             has_unread_frames: frames.has_unread,
+            passed: vec![false; usize::try_from(in_file).ok()? + 1].into(),
             // After a `VACUUM`, the file has outdated pages beyond its new end until a checkpoint.
             last_page: last_page.min(frames.page_count.unwrap_or(last_page)),
         };
@@ -143,14 +147,24 @@ impl<'a> PageFile<'a> {
     }
 
     fn is_intact(&self, number: PageNumber) -> bool {
-        self.read(number)
-            .is_some_and(|page| page_checksum::is_intact(number, &page))
+        self.passed.borrow().get(number as usize) == Some(&true)
+            || self
+                .read(number)
+                .is_some_and(|page| self.check(number, &page))
+    }
+
+    fn check(&self, number: PageNumber, page: &[u8]) -> bool {
+        let is_intact = page_checksum::is_intact(number, page);
+        if let Some(passed) = self.passed.borrow_mut().get_mut(number as usize) {
+            *passed = is_intact;
+        }
+        is_intact
     }
 
     /// Whether `page` fails its page checksum. A valid frame checksum in the write-ahead log is not enough,
     /// because another program may have copied a corrupt value into the log.
     pub(super) fn is_suspect(&self, number: PageNumber, page: &[u8]) -> bool {
-        self.has_checksums && !page_checksum::is_intact(number, page)
+        self.has_checksums && !self.check(number, page)
     }
 
     fn intact_header(&self) -> Option<Vec<u8>> {

@@ -1,7 +1,8 @@
 //! Reads the b-trees of a SQLite file and their records, without SQLite. Any byte may be wrong. A page or
 //! cell that cannot be decoded is a *gap*, and the rest of the tree is still read.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Range;
 
 use super::pages::{
@@ -245,8 +246,9 @@ impl PageFile<'_> {
         };
         // All leaves have the same depth, so corruption at a smaller depth has hit a branch.
         let (mut leaf_depth, mut corrupt_depth) = (usize::MAX, usize::MAX);
-        let mut pending = vec![(root, 1, false)];
-        while let Some((number, depth, is_below_suspect)) = pending.pop() {
+        // Level by level, and each level in the order of the file, so that the disk is read sequentially.
+        let mut pending = BinaryHeap::from([Reverse((1, root, false))]);
+        while let Some(Reverse((depth, number, is_below_suspect))) = pending.pop() {
             let Some(page) = TreePage::read(self, number).filter(|_| tree.pages.insert(number))
             else {
                 tree.has_gap = true;
@@ -265,7 +267,7 @@ impl PageFile<'_> {
             pending.extend(
                 children
                     .into_iter()
-                    .map(|child| (child, depth + 1, is_suspect)),
+                    .map(|child| Reverse((depth + 1, child, is_suspect))),
             );
         }
         tree.has_lost_branch = corrupt_depth < leaf_depth;
