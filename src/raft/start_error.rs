@@ -4,6 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use openraft::errors::{Fatal, RaftError};
+
+use super::types::Types;
 use crate::model::log_records::identity_corrupt;
 use crate::model::raft_metadata::RecordError;
 use crate::net::certificate::TlsError;
@@ -78,7 +81,12 @@ pub enum StartError {
     /// The thread that applies entries cannot be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
-    /// openraft refuses to start, the replay of the log fails, or a task of the start fails.
+    /// An operation on the log or the state machine has failed within openraft, which keeps only its text.
+    #[error(
+        "the node cannot start, because its storage has failed: {0}. Check the disk (journalctl -k)"
+    )]
+    Failed(String),
+    /// openraft refuses to start, or a task of the start fails.
     #[error("consensus does not start: {0}")]
     Raft(String),
 }
@@ -86,6 +94,33 @@ pub enum StartError {
 impl StartError {
     pub(super) fn raft(error: impl std::fmt::Display) -> Self {
         Self::Raft(error.to_string())
+    }
+
+    /// The error with which openraft has stopped.
+    pub(super) fn fatal(error: Fatal<Types>) -> Self {
+        match error {
+            Fatal::StorageError(error) => Self::Failed(error.to_string()),
+            error => Self::raft(error),
+        }
+    }
+
+    /// The error of a call to openraft, which may have stopped.
+    pub(super) fn of_call(error: RaftError<Types, impl std::error::Error>) -> Self {
+        match error {
+            RaftError::Fatal(fatal) => Self::fatal(fatal),
+            error => Self::raft(error),
+        }
+    }
+
+    /// The error of an operation that the start itself runs through openraft's storage interfaces.
+    pub(super) fn storage(error: io::Error) -> Self {
+        let error = match error.downcast() {
+            Ok(error) => return Self::Storage(error),
+            Err(error) => error,
+        };
+        error
+            .downcast()
+            .map_or_else(|error| Self::Failed(error.to_string()), Self::Log)
     }
 
     /// The exit code of the process for this error.
@@ -99,7 +134,7 @@ impl StartError {
             Self::Identity { .. } | Self::Record(_) | Self::NoLog(_) => Exit::Data,
             Self::Listen { source, .. } => Exit::of_io(source),
             Self::Tls(error) => error.exit(),
-            Self::Full(_) | Self::Thread(_) => Exit::Io,
+            Self::Full(_) | Self::Failed(_) | Self::Thread(_) => Exit::Io,
             Self::Raft(_) => Exit::Software,
         }
     }

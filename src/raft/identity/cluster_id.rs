@@ -35,7 +35,7 @@ pub(crate) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
         anew: false,
     };
     let written = raft.client_write(name).await;
-    written.map(drop).map_err(StartError::raft)
+    written.map(drop).map_err(StartError::of_call)
 }
 
 /// Waits for the cluster's ID and records it. Proposes an ID if this node leads and there is none.

@@ -57,7 +57,7 @@ pub(crate) async fn form(
         },
         payload: Payload::Membership(initial_membership(&members)),
     };
-    store.begin(first).await.map_err(StartError::raft)?;
+    store.begin(first).await.map_err(StartError::storage)?;
     Ok(members)
 }
 

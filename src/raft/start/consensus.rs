@@ -347,11 +347,7 @@ impl Startup {
         let bootstrapped = opened.recorded.as_ref().and_then(|it| it.since);
         replay_and_jump(&mut adapter, opened.founding)
             .await
-            .map_err(|error| match error.downcast() {
-                Ok(corrupt @ StorageError::Source(_)) => corrupt.into(),
-                Ok(error) => StartError::raft(error),
-                Err(error) => StartError::raft(error),
-            })?;
+            .map_err(StartError::storage)?;
         let (floor, applied) = (adapter.floor.clone(), adapter.state_machine.applied());
         if applied.last_applied > opened.log.bounds().last {
             // The state machine is ahead of the log after an index jump, or if a crash came between the
@@ -362,7 +358,7 @@ impl Startup {
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
-            .map_err(StartError::raft)?;
+            .map_err(StartError::of_call)?;
         shared.run.started.store(true, Ordering::Relaxed);
         let forming = Formation {
             raft: raft.clone(),
@@ -488,7 +484,7 @@ async fn establish_identity(
 async fn membership(raft: &Raft) -> Result<Membership, StartError> {
     let stored = raft
         .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
-    stored.await.map_err(StartError::raft)
+    stored.await.map_err(StartError::fatal)
 }
 
 fn addresses(membership: Membership) -> BTreeMap<u64, String> {

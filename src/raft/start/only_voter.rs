@@ -45,6 +45,7 @@ pub(super) async fn lead_if_only_voter(
     let mut changes = raft.metrics();
     let voters = loop {
         let metrics = changes.borrow_watched().clone();
+        metrics.running_state.map_err(StartError::fatal)?;
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
         // In a new cluster, the metrics have no voters at first. Wait until the voters appear.
         if !voters.is_empty() {
@@ -61,7 +62,7 @@ pub(super) async fn lead_if_only_voter(
         shared.run.resume_entries.get_or_init(|| entries);
     }
     let elected = raft.trigger().elect(false).await;
-    elected.map_err(StartError::raft)?;
+    elected.map_err(StartError::fatal)?;
     let locked_at_resume_entry = async {
         let index = shared.run.resume_index()?;
         until_leading(raft, Some(index)).await.ok()?;
@@ -84,7 +85,7 @@ async fn until_leading(raft: &Raft, end: Option<u64>) -> Result<(), StartError> 
         {
             let now = changes.borrow_watched();
             if let Err(fatal) = &now.running_state {
-                return Err(StartError::raft(fatal));
+                return Err(StartError::fatal(fatal.clone()));
             }
             let end = end.unwrap_or(now.last_log_index.map_or(0, |last| last + 1));
             if now.state == ServerState::Leader && now.last_applied.next_index() >= end {

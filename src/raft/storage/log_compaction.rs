@@ -270,6 +270,10 @@ pub(crate) async fn purge_old_cluster_entries(
         return Ok(());
     }
     let purged = purge_up_to(raft, floor, bootstrapped).await;
+    if purged.is_err() {
+        // Any call returns the error with which openraft has stopped.
+        raft.is_initialized().await.map_err(StartError::fatal)?;
+    }
     purged.map_err(StartError::raft)
 }
 

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use nix::sys::signal::Signal;
+
 use common::client::{Client, put};
 use common::disk::inject_fault;
 use common::fixture::scratch;
@@ -80,6 +82,44 @@ fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
         } else {
             node.stop().with(0);
         }
+    }
+}
+
+/// Regression: errors that passed through openraft gave the exit code of a bug.
+#[test(slow)]
+fn a_start_whose_disk_fails_ends_with_the_code_of_an_io_error() {
+    if !has(&["strace"]) {
+        return;
+    }
+    for (backend, name) in [
+        ("sqlite", "raft-log.redb"),
+        ("sqlite", "raft-log.journal"),
+        ("sqlite", "state-machine.db-wal"),
+        ("redb", "state-machine.redb"),
+    ] {
+        let dir = scratch();
+        let mut node = start(&dir, backend);
+        put(node.ready(), "k", "v");
+        node.signal(Signal::SIGKILL);
+        node.end().killed();
+        let file = format!("-P{}", dir.join(name).display());
+        // strace counts the calls of each thread apart, so the first ones reach every step of a start.
+        for nth in 1..=3 {
+            let fault = format!("--inject=pwrite64,fsync,fdatasync:error=EIO:when={nth}+");
+            let strace = ["strace", "-Df", "-o/dev/null", &file, &fault];
+            let failing = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
+            let mut node = failing.wrapped_in(&strace).start();
+            if node.wait_for_notification("READY=1") {
+                node.signal(Signal::SIGKILL);
+            }
+            let ended = node.end();
+            assert!(
+                [None, Some(74)].contains(&ended.code()),
+                "{name}, {nth}: {ended:?}"
+            );
+        }
+        let mut node = start(&dir, backend);
+        assert_eq!(get(node.ready(), "/api/kv/k").json()["value"], "v");
     }
 }
 
