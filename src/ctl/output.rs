@@ -5,7 +5,7 @@
 //! still tells the result. `export -` and `backup -` do not write their data through this module:
 //! it is useless if it is incomplete, so they fail if the reader closes the pipe early.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,10 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::error::CtlError;
-use crate::telemetry::visible_lines;
+use crate::telemetry::{visible_json, visible_lines};
+
+/// The longest line that a terminal passes on.
+const MAX_ANSWER_BYTES: u64 = 4096;
 
 /// Why standard output cannot be written. Nothing is written after that, so no output has a gap.
 static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
@@ -109,9 +112,16 @@ pub(super) fn keys(count: impl ToString) -> String {
     }
 }
 
+/// Writes one JSON object on a line of an export.
+pub(super) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    out.write_all(visible_json(serde_json::to_string(value)?).as_bytes())?;
+    out.write_all(b"\n")
+}
+
 /// Writes one JSON object on a line.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
     let text = serde_json::to_string(value).map_err(|error| CtlError::Output(error.into()))?;
+    let text = visible_json(text);
     if is_report() {
         return raw_line(&format!(
             "\n{REPORT_MARK}{} {text}",
@@ -154,7 +164,10 @@ pub(super) fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
         return Ok(false);
     }
     let mut response = String::new();
-    let read = io::stdin().lock().read_line(&mut response);
+    let read = io::stdin()
+        .lock()
+        .take(MAX_ANSWER_BYTES)
+        .read_line(&mut response);
     read.map_err(CtlError::file("read", Path::new("standard input")))?;
     Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }

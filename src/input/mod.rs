@@ -12,10 +12,12 @@
 //! - [`address`]: parses network addresses.
 //! - [`path`](mod@path): parses paths that no shell has expanded.
 //! - [`standard_stream`]: recognises `-` as standard input or output.
+//! - [`excerpt`]: shortens a message that quotes a long input.
 //! - [`secret`]: reads tokens and secrets, and warns of placeholders.
 
 pub(crate) mod address;
 pub(crate) mod encoding;
+pub(crate) mod excerpt;
 pub(crate) mod invisible;
 pub(crate) mod path;
 pub(crate) mod quantity;

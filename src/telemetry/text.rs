@@ -189,6 +189,29 @@ pub(crate) fn visible_lines(text: &str) -> String {
     text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
 }
 
+/// Returns the same JSON without characters that control a terminal. `serde_json` escapes only those of
+/// ASCII. The others can occur only within strings, where an escape has the same meaning.
+pub(crate) fn visible_json(json: String) -> String {
+    if json.bytes().fold(0, u8::max) < 0x7f {
+        return json;
+    }
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c >= '\u{7f}' && (c.is_control() || changes_layout(c)) {
+            // Writing to a String does not fail.
+            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
+/// Whether `c` separates lines or paragraphs, or reorders what follows.
+fn changes_layout(c: char) -> bool {
+    matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Writes to a string, and escapes the characters that are not safe within one line.
 struct Escaped<'a>(&'a mut String);
 
@@ -196,11 +219,7 @@ impl Write for Escaped<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
             match c {
-                // Line and paragraph separators, and marks that reorder what follows.
-                '\u{2028}' | '\u{2029}' => self.0.extend(c.escape_unicode()),
-                '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                    self.0.extend(c.escape_unicode());
-                }
+                c if changes_layout(c) => self.0.extend(c.escape_unicode()),
                 c if c.is_control() => self.0.extend(c.escape_default()),
                 c => self.0.push(c),
             }

@@ -437,8 +437,7 @@ pub(crate) fn export(
         let listing = Listing::new(client, prefix, options.stale);
         listing.at_one_moment(Fields::All, spool_dir, &progress::keys(), |pair| {
             count += 1;
-            serde_json::to_writer(&mut out, &pair).map_err(|error| failed(error.into()))?;
-            out.write_all(b"\n").map_err(failed)
+            output::write_json(&mut out, &pair).map_err(failed)
         })?;
         out.flush().map_err(failed)?;
         Ok::<_, CtlError>(count)
@@ -473,8 +472,8 @@ fn known_corruption(client: &Client) -> Option<String> {
     let preferred = client.by_preference();
     let endpoint = preferred.first().or(client.endpoints().first())?;
     let response = client.send(endpoint, HttpRequest::get("/health")).ok()?;
-    let health: serde_json::Value =
-        serde_json::from_reader(response.into_body().into_reader()).ok()?;
+    let body = response.into_body().read_to_vec().ok()?;
+    let health: serde_json::Value = serde_json::from_slice(&body).ok()?;
     let problem = health["checks"]["data"]["message"].as_str()?;
     problem.starts_with(CORRUPT).then(|| problem.to_owned())
 }

@@ -46,8 +46,7 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
                 value: value.into(),
                 ttl,
             };
-            let line = serde_json::to_writer(&mut out, &pair).map_err(io::Error::from);
-            written = line.and_then(|()| out.write_all(b"\n"));
+            written = output::write_json(&mut out, &pair);
             bar.inc(1);
             StopScan::when(written.is_err())
         });

@@ -12,6 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::build_response;
+use crate::input::excerpt::excerpt;
 use crate::os::exit::Exit;
 use crate::protocol::api::corruption::CORRUPT;
 use crate::protocol::api::responses::{Failure, Reason};
@@ -144,10 +145,15 @@ pub(crate) struct Conflict {
 }
 
 impl ApiError {
+    /// Shortens a long `message`: errors do not count towards the memory that responses share.
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
+        let message = match message.into() {
+            Cow::Owned(text) => excerpt(text).into(),
+            constant => constant,
+        };
         Self {
             code,
-            message: message.into(),
+            message,
             is_counted: true,
         }
     }

@@ -19,6 +19,7 @@ use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
 use crate::config::values::MIN_NODE_ID;
 use crate::input::address::is_address;
+use crate::input::excerpt::excerpt;
 use crate::input::invisible::Invisible;
 use crate::model::entry::{Plain, Transaction};
 use crate::model::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
@@ -75,8 +76,9 @@ fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         let message = "the body is empty; send JSON, such as {\"value\":\"...\"} for a key";
         return Err(ApiError::bad_request(message));
     }
-    requests::read(bytes)
-        .map_err(|error| ApiError::bad_request(format!("the body is not understood: {error}")))
+    requests::read(bytes).map_err(|error| {
+        ApiError::bad_request(excerpt(format_args!("the body is not understood: {error}")))
+    })
 }
 
 /// The key in a path: whatever follows the prefix, percent-decoded. Slashes and

@@ -21,7 +21,7 @@ use crate::os::exit::Exit;
 use crate::rows::control::VerifiedPart;
 use crate::rows::kind::FileKind;
 use crate::rows::write_error::TargetError;
-use crate::telemetry::{Chain, visible_lines};
+use crate::telemetry::{Chain, visible_json, visible_lines};
 
 /// Fields of a record that describe a completed migration, so a dry run omits them.
 const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"];
@@ -191,7 +191,7 @@ impl<'a> Output<'a> {
             object["raft_log"] = log.display().to_string().into();
             object["legacy_limits"] = limits.iter().map(limit_as_json).collect();
         }
-        self.print(&format!("{object:#}"));
+        self.print(&visible_json(format!("{object:#}")));
     }
 
     fn text_summary(&self, record: &Record) {
@@ -252,7 +252,7 @@ impl<'a> Output<'a> {
                 "source": self.arguments.source.display().to_string(),
                 "target": self.arguments.target.display().to_string(),
             });
-            self.print(&format!("{object:#}"));
+            self.print(&visible_json(format!("{object:#}")));
         }
         // The error may quote untrusted text from the source.
         let text = visible_lines(&message);

@@ -9,6 +9,7 @@ use serde::de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+use crate::input::excerpt::excerpt;
 use crate::model::limits::{InvalidWrite, MAX_BATCH_KEYS};
 
 /// The new value of a key.
@@ -183,7 +184,7 @@ fn present_expect<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<St
 
 /// serde's own errors do not name the field.
 fn expect<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
-    T::deserialize(from).map_err(|error| D::Error::custom(format!("expect: {error}")))
+    T::deserialize(from).map_err(|error| D::Error::custom(format!("expect: {}", excerpt(error))))
 }
 
 /// Also takes `30.0`, which JSON Schema counts as an integer.
@@ -245,8 +246,14 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object<T>, A::Error> {
                 T::deserialize(MapAccessDeserializer::new(map)).map(Object)
             }
+
+            fn visit_str<E: serde::de::Error>(self, _: &str) -> Result<Object<T>, E> {
+                Err(E::custom(
+                    "found a string, expected an object; is the JSON encoded twice?",
+                ))
+            }
         }
-        from.deserialize_map(Fields(PhantomData))
+        from.deserialize_any(Fields(PhantomData))
     }
 }
 

@@ -200,3 +200,21 @@ fn a_device_as_a_target_and_an_export_as_a_backup_get_the_right_advice() {
         assert!(run.err.contains(advice), "{run:?}");
     }
 }
+
+#[test]
+fn json_has_no_character_that_controls_a_terminal() {
+    let cluster = common::cluster::Cluster::all(&["sqlite"]);
+    let ctl = |arguments: &[&str]| super::printed(&super::ctl(&cluster, &[1], arguments, ""), 0);
+    let key = "a\u{9b}\u{202e}\u{7f}ä";
+    ctl(&["put", key, key]);
+    for command in [
+        &["--json", "get", key][..],
+        &["--json", "list"],
+        &["export", "-"],
+    ] {
+        let printed = ctl(command);
+        assert!(printed.contains(r"a\u009b\u202e\u007fä"), "{printed}");
+        let pair: serde_json::Value = serde_json::from_str(&printed).unwrap();
+        assert!(pair["key"] == key && pair["value"] == key, "{pair}");
+    }
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{self, Response};
@@ -30,11 +31,14 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The response timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// The maximum size of a response that is read into memory whole. Only responses with the values of
-/// keys can be larger.
-const MAX_RESPONSE_BYTES: u64 = 16 << 20;
-/// The path prefix of keys and their values. [`MAX_RESPONSE_BYTES`] does not apply to a successful
-/// response for such a path, because legacy data has values of any length.
+/// The maximum size of a response without keys or values.
+const MAX_RESPONSE_BYTES: u64 = 4 << 20;
+/// The maximum size of a response with written values. The largest is a node's whole history of 17 MiB,
+/// at up to six bytes of JSON for each byte.
+const MAX_VALUES_BYTES: u64 = 6 * (17 << 20);
+/// How many characters of a server's code and message an error keeps. A node's own are shorter.
+const MAX_QUOTED_CHARS: usize = 2_000;
+/// The path prefix of keys and their values.
 const KV_PATH: &str = "/api/";
 pub(crate) const WATCH_PATH: &str = "/api/watch";
 /// So many threads can share a client without opening a connection for each request.
@@ -354,11 +358,39 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
 fn read_body(
     endpoint: &str,
     response: &mut Response<Body>,
-    max_bytes: u64,
+    has_values: bool,
 ) -> Result<Vec<u8>, Error> {
+    let declared = response.body().content_length();
+    let max_bytes = match declared {
+        _ if !has_values => MAX_RESPONSE_BYTES,
+        // Legacy data has values of any length. A node declares that length, and the index of the read.
+        Some(length) if index_in(response.headers()).is_some() => length.saturating_add(1),
+        _ => MAX_VALUES_BYTES,
+    };
+    if declared.is_some_and(|length| length > max_bytes) {
+        return Err(transport_error(
+            endpoint,
+            ureq::Error::BodyExceedsLimit(max_bytes),
+        ));
+    }
     let read = response.body_mut().with_config().limit(max_bytes);
     let read = read.read_to_vec();
     read.map_err(|error| transport_error(endpoint, error))
+}
+
+/// The body of an error. Its other fields are skipped, and take no memory.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Failure {
+    error: Reason,
+    key: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Reason {
+    code: String,
+    message: String,
 }
 
 /// Returns a successful response; converts any other into an error.
@@ -371,18 +403,19 @@ pub fn require_success(
         return Ok(response);
     }
     // An error from a proxy may not be Aspen's JSON. Then the code and the message stay empty.
-    let body = read_body(endpoint, &mut response, MAX_RESPONSE_BYTES)?;
-    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let code = text(&body["error"]["code"]).unwrap_or_default();
+    // A conflict has the key's current value.
+    let body = read_body(endpoint, &mut response, status == 409)?;
+    let body: Failure = serde_json::from_slice(&body).unwrap_or_default();
+    let quoted = |text: &str| String::from_iter(text.chars().take(MAX_QUOTED_CHARS));
+    let code = quoted(&body.error.code);
     let did_nothing =
         matches!(status.as_u16(), 503 | 507) || code == "data_corrupt" && status == 500;
     let error = Error::new(Cause::Refused {
         endpoint: endpoint.to_owned(),
         status: status.as_u16(),
         code,
-        message: text(&body["error"]["message"]).unwrap_or_default(),
-        key: text(&body["key"]),
+        message: quoted(&body.error.message),
+        key: body.key,
     });
     if status.is_server_error() && !did_nothing {
         return Err(error.with_doubt(Doubt::ThisAttempt));
@@ -406,12 +439,8 @@ impl<T: DeserializeOwned> Answer<T> {
     ) -> Result<Self, Error> {
         let mut response = require_success(endpoint, response)?;
         let index = index_in(response.headers());
-        let max_bytes = if request.target.starts_with(KV_PATH) {
-            u64::MAX
-        } else {
-            MAX_RESPONSE_BYTES
-        };
-        let body = serde_json::from_slice(&read_body(endpoint, &mut response, max_bytes)?);
+        let has_values = request.target.starts_with(KV_PATH);
+        let body = serde_json::from_slice(&read_body(endpoint, &mut response, has_values)?);
         let body = body.map_err(|error| Error::invalid_response(endpoint, error))?;
         Ok(Self { body, index })
     }
@@ -422,6 +451,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::io::{BufRead as _, BufReader};
     use std::net::TcpListener;
+
+    use serde::de::IgnoredAny;
 
     use super::*;
     use crate::internal::tls::Authorities;
@@ -446,6 +477,35 @@ mod tests {
             assert!(head.starts_with(method), "{head}");
             assert!(!head.contains("transfer-encoding"), "{head}");
         }
+    }
+
+    fn parse(target: &str, status: u16, body: Body) -> Result<Answer<IgnoredAny>, Error> {
+        let response = Response::builder().status(status).body(body).unwrap();
+        Answer::parse("http://server", HttpRequest::get(target), response)
+    }
+
+    #[test]
+    fn an_endless_body_is_refused() {
+        for (target, status) in [
+            ("/api/kv/k", 200),
+            ("/api/kv/k", 409),
+            ("/status", 200),
+            ("/", 500),
+        ] {
+            let body = Body::builder().reader(io::repeat(b' '));
+            assert!(parse(target, status, body).is_err(), "{target}, {status}");
+        }
+    }
+
+    #[test]
+    fn a_conflict_may_have_the_largest_value_and_an_error_quotes_little() {
+        let long = r"\u0001".repeat(8 << 20);
+        let body =
+            format!(r#"{{"error":{{"code":"conflict","message":"{long}"}},"current":"{long}"}}"#);
+        let error = parse("/api/kv/k", 409, Body::builder().data(body))
+            .err()
+            .unwrap();
+        assert!(error.code() == Some("conflict") && error.to_string().len() < 20_000);
     }
 
     #[test]

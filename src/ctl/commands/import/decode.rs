@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::rows::{ImportFormat, ImportRow};
 use crate::ctl::error::CtlError;
+use crate::input::excerpt::excerpt;
 use crate::model::limits::{self, InvalidWrite};
 use crate::protocol::api::requests::Pair;
 
@@ -42,7 +43,7 @@ impl<'a> RowDecoder<'a> {
     }
 
     fn note(&mut self, text: &str) -> Result<(), CtlError> {
-        (self.take)(Decoded::Note(text.to_owned()))
+        (self.take)(Decoded::Note(excerpt(text)))
     }
 
     pub(super) fn add(&mut self, mut row: ImportRow) -> Result<(), CtlError> {
@@ -51,7 +52,7 @@ impl<'a> RowDecoder<'a> {
         let pair = match self.pair_of(row) {
             Ok(pair) => pair,
             Err(reason) => {
-                let skipped = format!("{place} cannot be imported: {reason}");
+                let skipped = format!("{place} cannot be imported: {}", excerpt(reason));
                 return (self.take)(Decoded::Skipped(skipped));
             }
         };
@@ -69,7 +70,8 @@ impl<'a> RowDecoder<'a> {
         let format = self.format.or(row.marked_by).unwrap_or_default();
         let key = text_of(row.key, format == ImportFormat::Etcd)
             .map_err(|reason| format!("its key {reason}"))?;
-        match (row.ttl, row.expires_by) {
+        limits::check_pair(&key, "").map_err(|invalid| invalid.to_string())?;
+        match (row.ttl, row.expires_by.map(excerpt)) {
             (Some(0), _) => return Err(format!("for {key:?}, {}", InvalidWrite::Ttl)),
             (None, Some(field)) => {
                 return Err(format!(

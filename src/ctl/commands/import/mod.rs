@@ -9,6 +9,7 @@
 //! fails after it has written the others. What is no row at all ends the import, after the rows before it.
 
 mod decode;
+mod field;
 mod rows;
 mod survey;
 #[cfg(test)]

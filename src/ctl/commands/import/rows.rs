@@ -9,13 +9,20 @@ use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor
 use serde_json::Value;
 use serde_json::error::Category;
 
+use super::field::Field;
 use crate::ctl::commands::keys::parse_ttl;
 use crate::ctl::error::CtlError;
 use crate::input::encoding::as_utf8;
+use crate::input::excerpt::excerpt;
+use crate::model::limits::MAX_VALUE_BYTES;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
 const WITHOUT_KVS: &str = "etcd has counted or watched keys here, and not listed them; import the \
                            output of `etcdctl get \"\" --prefix -w json`";
+
+/// The most text from the end of one row to the end of the next. JSON takes up to six bytes for each byte of
+/// the largest value.
+const MAX_ROW_BYTES: usize = 8 * MAX_VALUE_BYTES;
 
 /// The flags of the keys of Consul's locks and semaphores. `consul kv export` leaves out their session.
 const CONSUL_LOCK_FLAGS: [u64; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
@@ -96,9 +103,11 @@ pub(super) struct FileSummary {
 /// Calls `take` for every row.
 pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<FileSummary, RowsError> {
     let line = Cell::new(1);
+    let row_bytes = Cell::new(0);
     let mut walk = RowWalk {
         take,
         line: &line,
+        row_bytes: &row_bytes,
         rows: 0,
         depth: 0,
         in_etcd_response: false,
@@ -110,6 +119,7 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<FileSummary, R
         let mut text = LineCounter {
             text: as_utf8(input),
             line: &line,
+            row_bytes: &row_bytes,
             is_at_line_end: false,
         };
         while text.skip_to_value().map_err(serde_json::Error::io)? {
@@ -127,6 +137,8 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<FileSummary, R
 struct LineCounter<'a, R> {
     text: R,
     line: &'a Cell<u64>,
+    /// The bytes that were read since the end of the previous row.
+    row_bytes: &'a Cell<usize>,
     is_at_line_end: bool,
 }
 
@@ -171,6 +183,9 @@ impl<R: BufRead> Read for LineCounter<'_, R> {
         let (Some(to), Some(&byte)) = (buffer.first_mut(), self.text.fill_buf()?.first()) else {
             return Ok(0);
         };
+        if self.row_bytes.replace(self.row_bytes.get() + 1) >= MAX_ROW_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
         self.text.consume(1);
         *to = byte;
         if std::mem::replace(&mut self.is_at_line_end, byte == b'\n') {
@@ -184,6 +199,8 @@ impl<R: BufRead> Read for LineCounter<'_, R> {
 struct RowWalk<'a> {
     take: TakeRow<'a>,
     line: &'a Cell<u64>,
+    /// The bytes that were read since the end of the previous row.
+    row_bytes: &'a Cell<usize>,
     rows: u64,
     /// How many arrays are open.
     depth: u32,
@@ -204,6 +221,7 @@ impl RowWalk<'_> {
 
     fn hand_over<E: de::Error>(&mut self, row: ImportRow) -> Result<(), E> {
         self.rows += 1;
+        self.row_bytes.set(0);
         (self.take)(row).map_err(|error| {
             self.failure = Some(error);
             E::custom("")
@@ -215,10 +233,15 @@ impl RowWalk<'_> {
             return RowsError::Taking(failure);
         }
         // The parser counts lines from where it began, not from the start of the file.
-        let text = error.to_string();
+        let text = excerpt(&error);
         let what = text.rsplit_once(" at line ").map_or(&*text, |it| it.0);
         let (place, line) = (self.open_row.unwrap_or(self.place()), self.line.get());
         let reason = match error.classify() {
+            Category::Io if self.row_bytes.get() > MAX_ROW_BYTES => format!(
+                "is longer than {} MiB; a value may have {} MiB",
+                MAX_ROW_BYTES >> 20,
+                MAX_VALUE_BYTES >> 20
+            ),
             Category::Io if error.io_error_kind() != Some(io::ErrorKind::InvalidData) => {
                 return RowsError::Io(error.into());
             }
@@ -300,7 +323,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 "key" | "value" => {
                     let is_key = lower_case == "key";
                     let field = &mut (if is_key { &mut keys } else { &mut values })[spelling];
-                    if field.replace(fields.next_value::<Value>()?).is_some() {
+                    if field.replace(value_of(&mut fields)?).is_some() {
                         return Err(de::Error::custom(format!("it has {name:?} twice")));
                     }
                 }
@@ -311,11 +334,11 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 }
                 // etcd leaves out `kvs` if there are none.
                 "header" => {
-                    is_etcd_response |= fields.next_value::<Value>()?.get("revision").is_some();
+                    is_etcd_response |= value_of(&mut fields)?.get("revision").is_some();
                 }
-                "count" | "events" => tells_of_keys |= is_set(&fields.next_value()?),
+                "count" | "events" => tells_of_keys |= is_set(&value_of(&mut fields)?),
                 "more" if is_etcd_response => {
-                    self.summary.is_partial |= fields.next_value::<Value>()? == true
+                    self.summary.is_partial |= value_of(&mut fields)? == true
                 }
                 "create_revision" | "mod_revision" | "createrevision" | "modrevision" => {
                     fields.next_value::<IgnoredAny>()?;
@@ -323,7 +346,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 }
                 "flags" | "createindex" | "modifyindex" | "lockindex" => {
                     // Some tools write a number as `0.0`, or in quotes.
-                    let number = fields.next_value::<Value>()?;
+                    let number = value_of(&mut fields)?;
                     if !(number.is_array() || number.is_object() || number.is_boolean()) {
                         row.marked_by.get_or_insert(ImportFormat::Consul);
                         if lower_case == "flags" && is_set(&number) {
@@ -334,11 +357,14 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                         }
                     }
                 }
-                "ttl" => row.ttl = fields.next_value::<Option<Value>>()?.map(seconds_or_zero),
-                "namespace" => row.namespace = unless_default(fields.next_value()?),
-                "partition" => row.partition = unless_default(fields.next_value()?),
+                "ttl" => {
+                    let ttl = value_of(&mut fields)?;
+                    row.ttl = (!ttl.is_null()).then(|| seconds_or_zero(ttl));
+                }
+                "namespace" => row.namespace = unless_default(value_of(&mut fields)?),
+                "partition" => row.partition = unless_default(value_of(&mut fields)?),
                 lifetime if is_lifetime(lifetime) => {
-                    if is_set(&fields.next_value()?) {
+                    if is_set(&value_of(&mut fields)?) {
                         row.expires_by = Some(name);
                     }
                 }
@@ -361,6 +387,10 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         self.open_row = None;
         Ok(None)
     }
+}
+
+fn value_of<'de, A: MapAccess<'de>>(fields: &mut A) -> Result<Value, A::Error> {
+    fields.next_value().map(|Field(value)| value)
 }
 
 /// Some tools write a number as `60.0`, or in quotes. 0 is no valid ttl.
@@ -396,6 +426,7 @@ fn without_key(other_field: Option<String>) -> String {
     let Some(field) = other_field else {
         return "it has no field \"key\"".to_owned();
     };
+    let field = excerpt(field);
     format!(
         "it has no field \"key\", but {field:?} (if the names of the fields are the keys, pass \
          the file through `jq 'to_entries'`; if a field holds the rows, through `jq '.FIELD'`)"

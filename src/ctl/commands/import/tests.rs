@@ -335,3 +335,12 @@ fn rows_are_handed_over_before_their_array_ends() {
         assert!(matches!(read, Err(RowsError::Taking(_))));
     }
 }
+
+#[test]
+fn an_endless_row_is_refused() {
+    let endless = br#"{"key":"k","value":""#.chain(io::repeat(b'v'));
+    let Err(rows::RowsError::Invalid(_, reason)) = rows::read(endless, &mut |_| Ok(())) else {
+        panic!("the row is not refused as invalid");
+    };
+    assert!(reason.contains("longer than 64 MiB"), "{reason}");
+}

@@ -223,10 +223,13 @@ impl RemoteHosts {
     }
 }
 
+/// How much of each output of a remote command is read. A report has a few kilobytes.
+const MAX_OUTPUT_BYTES: u64 = 4 << 20;
+
 fn lines_of(stream: Option<impl Read>) -> impl Iterator<Item = String> {
     let lines = stream
         .into_iter()
-        .flat_map(|stream| BufReader::new(stream).split(b'\n'));
+        .flat_map(|stream| BufReader::new(stream.take(MAX_OUTPUT_BYTES)).split(b'\n'));
     lines
         .map_while(Result::ok)
         .map(|line| String::from_utf8_lossy(&line).trim_end().to_owned())

@@ -209,7 +209,9 @@ fn run_as_member(options: &RotateOptions, id: u64, json: bool) -> Result<bool, C
 /// A JSON list of the current value and the second one. Input that was cut short is no such list.
 fn read_pair() -> Result<CredentialPair, CtlError> {
     let mut text = String::new();
-    let read = std::io::stdin().read_to_string(&mut text);
+    let read = std::io::stdin()
+        .take(super::MAX_TEXT_BYTES)
+        .read_to_string(&mut text);
     read.map_err(CtlError::file("read", Path::new("standard input")))?;
     let values: Vec<Secret> = serde_json::from_str(&text).unwrap_or_default();
     let reason = "the command of --via must pass its standard input on; do not use ssh -n";

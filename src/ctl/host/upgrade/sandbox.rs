@@ -163,7 +163,7 @@ impl SandboxNeeds {
             }
         }
         for file in &self.files {
-            if let Err(error) = durable::read_regular_following_links(file, u64::from(u32::MAX)) {
+            if let Err(error) = durable::read_regular_following_links(file, 1) {
                 return Err(format!("it could not read {}: {error}", file.display()));
             }
         }

@@ -365,3 +365,23 @@ proptest! {
         prop_assert_eq!((found.prefix, found.after), (prefix, after));
     }
 }
+
+#[test]
+fn an_error_quotes_little_of_a_long_body() {
+    let long = "x".repeat(1 << 20);
+    for (body, expected) in [
+        (format!(r#""{long}""#), "encoded twice"),
+        (format!(r#"{{"{long}":1}}"#), "expected one of"),
+        (
+            format!(r#"{{"value":"","absent":"{long}"}}"#),
+            "expected a boolean",
+        ),
+    ] {
+        let error = set("k".into(), body.as_bytes()).unwrap_err();
+        let message = error.message();
+        assert!(
+            message.len() < 2_000 && message.contains(expected),
+            "{message:.2000}"
+        );
+    }
+}
