@@ -56,7 +56,7 @@ pub(crate) struct Scenario {
 
 impl Scenario {
     /// The slowest sync of node `id`; `None` if the promise does not count on that node.
-    pub(crate) fn sync_time(&self, id: u64) -> Option<Duration> {
+    fn sync_time(&self, id: u64) -> Option<Duration> {
         let mut slowest = Duration::ZERO;
         for (_, fault) in self.faults.iter().filter(|(node, _)| *node == id) {
             match fault {
@@ -69,6 +69,25 @@ impl Scenario {
             }
         }
         Some(slowest)
+    }
+
+    /// Whether node `id` works, and gets the entries of any leader that it can send writes to.
+    fn is_well_connected(&self, id: u64) -> bool {
+        let is_affected = |fault: &Lasting| match *fault {
+            Lasting::FarFrom(other, _) | Lasting::LockedOutOf(other) => other == id,
+            _ => false,
+        };
+        self.sync_time(id).is_some() && !self.faults.iter().any(|(_, fault)| is_affected(fault))
+    }
+
+    /// Whether node `id` is as good a leader as any.
+    pub(crate) fn is_flawless(&self, id: u64) -> bool {
+        let is_quick = |fault: &Lasting| matches!(fault, Lasting::Syncs(time) if *time == QUICK);
+        self.is_well_connected(id)
+            && self
+                .faults
+                .iter()
+                .all(|(node, fault)| *node != id || is_quick(fault))
     }
 
     /// Lets the free space of each hovering disk cross its reserve now and then.
@@ -92,7 +111,7 @@ impl Scenario {
                 .is_some_and(|at| at - probe.began < limit)
         };
         let is_hidden = |probe: &Probe| {
-            probe.acknowledged.is_some() && !probe.ready && self.sync_time(probe.node).is_some()
+            probe.acknowledged.is_some() && !probe.ready && self.is_well_connected(probe.node)
         };
         probes.iter().any(|probe| probe.ready && is_prompt(probe)) && !probes.iter().any(is_hidden)
     }

@@ -8,7 +8,8 @@
 //! - a working node that takes writes is ready;
 //! - no node stays ready that has acknowledged no write for as long;
 //! - no TTL runs while nothing commits;
-//! - a cluster that serves keeps its leader, lets TTLs run, and stays ready when nobody writes.
+//! - a cluster that serves keeps its leader, lets TTLs run, and stays ready when nobody writes. Only a
+//!   leader with a flaw may give way, once.
 //!
 //! Two situations are limits of the product, and are left out: a *leader without room for a snapshot*
 //! whose disk is not full, and a *snapshot that takes longer than the promise*.
@@ -32,6 +33,7 @@ use crate::observer::{LONGEST_LIFE, Observer, PROMISE, STEADY_SECONDS, WRITE_TIM
 use crate::run::{Run, World, simulate};
 use crate::space::Space;
 
+const STEADY_TIME: Duration = Duration::from_secs(STEADY_SECONDS as u64);
 /// How long a check of readiness may take.
 const READY_TIME: Duration = Duration::from_secs(2);
 
@@ -67,32 +69,47 @@ fn assert_live(world: &mut World, scenario: &Scenario) -> Duration {
         stay_idle(world, &mut observer, scenario, PROMISE + 5 * ELECTION);
         observer.assert_ready_in(promised..world.sim.elapsed() - READY_TIME);
     }
-    let repaired = world.sim.elapsed();
-    let end = repaired + PROMISE + Duration::from_secs(STEADY_SECONDS as u64) + WRITE_TIME;
-    while observer.serves_from(repaired, scenario).is_none() && world.sim.elapsed() < end {
+    let outage = wait_for_service(world, &mut observer, scenario);
+    // A leader with a flaw serves, but may yet give way to a better one.
+    let may_give_way = !scenario.is_flawless(latest_leader(world).1);
+    if !keeps_leader_when_idle(world, &mut observer, scenario) {
+        assert!(may_give_way, "an election\n{}", observer.chart());
+        wait_for_service(world, &mut observer, scenario);
+        let is_kept = keeps_leader_when_idle(world, &mut observer, scenario);
+        assert!(is_kept, "another election\n{}", observer.chart());
+    }
+    eprintln!("{}", observer.chart());
+    outage
+}
+
+/// Writes until the cluster has served steadily, and returns how long it took to begin that.
+fn wait_for_service(world: &mut World, observer: &mut Observer, scenario: &Scenario) -> Duration {
+    let began = world.sim.elapsed();
+    let end = began + PROMISE + STEADY_TIME + WRITE_TIME;
+    while observer.serves_from(began, scenario).is_none() && world.sim.elapsed() < end {
         scenario.hover(world);
         observer.observe(world, ELECTION);
     }
-    let outage = observer
-        .serves_from(repaired, scenario)
-        .map(|at| at - repaired);
+    let outage = observer.serves_from(began, scenario).map(|at| at - began);
     let Some(outage) = outage.filter(|outage| *outage <= PROMISE) else {
         panic!("the quorum does not serve\n{}", observer.chart());
     };
     observer.assert_ready_nodes_write();
     observer.assert_no_ttl_ran_in_an_outage();
-    let (term, idle_from) = (highest_term(world), world.sim.elapsed());
-    stay_idle(world, &mut observer, scenario, LONGEST_LIFE + WRITE_TIME);
-    assert_eq!(
-        highest_term(world),
-        term,
-        "an election\n{}",
-        observer.chart()
-    );
-    observer.assert_ready_in(idle_from..world.sim.elapsed() - READY_TIME);
-    observer.assert_ttls_ran(repaired + outage, scenario);
-    eprintln!("{}", observer.chart());
     outage
+}
+
+/// Ends the writes to a cluster that serves. If it keeps its leader, it must stay ready, and expire its keys.
+fn keeps_leader_when_idle(world: &mut World, observer: &mut Observer, scenario: &Scenario) -> bool {
+    let (term, leader) = latest_leader(world);
+    let began = world.sim.elapsed();
+    stay_idle(world, observer, scenario, LONGEST_LIFE + WRITE_TIME);
+    if latest_leader(world) != (term, leader) {
+        return false;
+    }
+    observer.assert_ready_in(began..world.sim.elapsed() - READY_TIME);
+    observer.assert_ttls_ran(began - STEADY_TIME, leader);
+    true
 }
 
 fn stay_idle(world: &mut World, observer: &mut Observer, scenario: &Scenario, time: Duration) {
@@ -102,9 +119,11 @@ fn stay_idle(world: &mut World, observer: &mut Observer, scenario: &Scenario, ti
     }
 }
 
-fn highest_term(world: &World) -> Option<u64> {
+/// The latest term that has a leader, and that leader.
+fn latest_leader(world: &World) -> (u64, u64) {
     let nodes = world.machines.values().filter_map(|machine| machine.node());
-    nodes.map(|node| node.status().term).max()
+    let known = nodes.filter_map(|node| Some((node.status().term, node.status().leader?)));
+    known.max().unwrap_or_default()
 }
 
 /// The first write with a TTL needs every member.
@@ -264,7 +283,7 @@ fn followers_replace_a_leader_that_they_cannot_connect_to() {
 #[test]
 fn a_minority_that_gets_no_service_leaves_its_leader_alone() {
     on_quiet_cluster(|world, [leader, unserved, down]| {
-        let term = highest_term(world);
+        let before = latest_leader(world);
         inject(world, leader, &Lasting::ClosedTo(unserved));
         inject(world, down, &Lasting::Down);
         // The leader needs the follower that it does not serve.
@@ -272,7 +291,7 @@ fn a_minority_that_gets_no_service_leaves_its_leader_alone() {
             world.execute(leader, Command::Write(1), "a write hangs");
             world.pass(ELECTION);
         }
-        assert_eq!(highest_term(world), term);
+        assert_eq!(latest_leader(world), before);
     });
 }
 
@@ -296,12 +315,12 @@ fn scrubs_do_not_move_the_leadership_of_an_idle_cluster_on_slow_disks() {
     on_quiet_cluster(|world, ids: [u64; 3]| {
         // The followers' last syncs are fast ones.
         world.pass(LONGEST_LIFE);
-        let term = highest_term(world);
+        let before = latest_leader(world);
         for id in ids {
             inject(world, id, &Lasting::Syncs(1_500..1_501));
         }
         world.pass(PROMISE);
-        assert_eq!(highest_term(world), term);
+        assert_eq!(latest_leader(world), before);
     });
 }
 
@@ -319,7 +338,7 @@ fn ttls_run_on_disks_that_stall_most_of_the_time() {
         observer.observe(world, 5 * ELECTION);
         world.machines[&1].enqueue(Command::KeepWriting);
         world.pass(LONGEST_LIFE + WRITE_TIME);
-        observer.assert_ttls_ran(began, &Scenario::default());
+        observer.assert_ttls_ran(began, 1);
     });
 }
 

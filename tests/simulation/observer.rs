@@ -133,10 +133,10 @@ impl Observer {
         }
     }
 
-    /// The keys that working nodes wrote from `since` on must have expired in time.
-    pub(crate) fn assert_ttls_ran(&self, since: Duration, scenario: &Scenario) {
+    /// The keys that node `id` wrote from `since` on must have expired in time.
+    pub(crate) fn assert_ttls_ran(&self, since: Duration, id: u64) {
         let mut probes = self.probes();
-        probes.retain(|probe| probe.began >= since && scenario.sync_time(probe.node).is_some());
+        probes.retain(|probe| probe.began >= since && probe.node == id);
         for probe in probes {
             let Some(written) = probe.acknowledged else {
                 continue;

@@ -101,6 +101,11 @@ impl LeaderContact {
         self.ignored.send_replace(leader) != leader
     }
 
+    /// Whether this node ignores a leadership of node `id`, and so must not elect that node again.
+    pub(crate) fn ignores(&self, id: u64) -> bool {
+        self.ignored.borrow().is_some_and(|vote| vote.node_id == id)
+    }
+
     /// Returns once this node does not ignore the leader with `vote`.
     pub(crate) async fn until_heeded(&self, vote: Vote) {
         if *self.ignored.borrow() == Some(vote) {

@@ -126,11 +126,6 @@ impl ClusterProgress {
     /// How long a commit would take if member `id` led. `None` if that member should not take over.
     fn commit_time_of(&self, id: u64) -> Option<Duration> {
         let report = self.others.get(&id)?.report.as_ref()?;
-        // A leader that lacks space gives way only to a member with ample space. Without this margin, nodes
-        // whose free space hovers around the reserve would pass leadership back and forth.
-        if self.own.is_short_of_space() && report.log.room < SpaceLevel::Ample {
-            return None;
-        }
         let mut logs = report.reaches.clone()?;
         logs.insert(id, report.log);
         if self.cannot_replicate {
@@ -174,8 +169,14 @@ impl ClusterProgress {
         if own.max(apply) < self.stall_timeout {
             return None;
         }
+        // Only a leader that is of no use for another reason than space gives way to a member without ample
+        // space. Otherwise leadership would keep returning to a node that hovers around its reserve.
+        let is_useless = !self.own.is_short_of_space() && own.max(apply) >= TOO_SLOW;
         let offers = self.voters.last()?.iter().filter_map(|id| {
-            let time = self.commit_time_of(*id)?;
+            let room = self.others.get(id)?.report.as_ref()?.log.room;
+            let time = self
+                .commit_time_of(*id)
+                .filter(|_| is_useless || room == SpaceLevel::Ample)?;
             let is_better = time <= SLOWEST_SYNC
                 && (own >= TOO_SLOW.min(MUCH_FASTER * time) || apply >= CHECKPOINT_SYNCS * time);
             // A successor that has all entries takes over without waiting for an election.

@@ -1,9 +1,10 @@
 //! Replaces a leader that gives its followers no service, whatever the cause.
 //!
-//! Each follower keeps asking its leader for what a client would need: a read index, and a report without
-//! an outage. A follower that has gone without for long enough is *unserved*, and says so in its own
+//! Each follower keeps checking what its clients need of the leader: appends, a read index, and a report
+//! without an outage. A follower that has gone without for long enough is *unserved*, and says so in its own
 //! report. If the unserved voters could form a working quorum by themselves, each of them ignores the
-//! leader's appends. Their leases then run out, and they hold an ordinary election.
+//! leader's appends. Their leases then run out, and they hold an ordinary election, in which they do not
+//! vote for the old leader.
 //!
 //! To Raft, an ignored append is a delayed one, so nothing here can affect safety. A minority never ignores
 //! its leader, which may need those members to serve the others.
@@ -52,11 +53,13 @@ pub(crate) async fn run(router: Router) {
             deficit + began.elapsed().min(POLL_INTERVAL + probe_time(context))
         };
         let vote = own_vote(context);
-        if vote != leader || deficit > patience + ELECTION_TIME + 2 * context.election_timeout {
+        if vote.committed && vote != leader {
             leader = vote;
             deficit = Duration::ZERO;
+        } else if deficit > patience + ELECTION_TIME + 2 * context.election_timeout {
+            deficit = Duration::ZERO;
         }
-        let is_unserved = !is_served && deficit >= patience;
+        let is_unserved = !is_served && deficit >= patience && leader.committed;
         contact.set_unserved(is_unserved);
         let ignores = is_unserved && can_replace(context, leader.node_id).await;
         if contact.ignore(ignores.then_some(leader)) && ignores {
@@ -82,16 +85,20 @@ fn probe_time(context: &Context) -> Duration {
 async fn is_served(router: &Router, leader: Vote) -> bool {
     let Context { raft, peers, .. } = &router.context;
     let time_limit = probe_time(&router.context);
-    if is_leader(raft)
-        || matches!(
-            timeout(time_limit, router.ask_for_service()).await,
-            Ok(Ok(_))
-        )
-    {
+    if is_leader(raft) {
         return true;
     }
+    let silence = peers.local().leader_contact.silence();
+    if silence.is_none_or(|silence| silence > time_limit) {
+        return false;
+    }
     // On a slow link, requests wait behind a large write. The leader works as long as that write arrives.
-    peers.existing_link(leader.node_id).is_some() && peers.traffic().has_received_within(time_limit)
+    let is_receiving = || {
+        peers.existing_link(leader.node_id).is_some()
+            && peers.traffic().has_received_within(time_limit)
+    };
+    let asked = timeout(time_limit, router.ask_for_service()).await;
+    matches!(asked, Ok(Ok(_))) || is_receiving()
 }
 
 /// Whether this node and other unserved voters could elect one of themselves, and then take writes.

@@ -273,7 +273,7 @@ impl Service {
                 transfer: false, ..
             })
             | Call::PreVote(_)
-                if self.vote_lease.holds() =>
+                if self.vote_lease.holds() || self.local().leader_contact.ignores(from) =>
             {
                 Ok(self.deny_vote())
             }
@@ -381,7 +381,8 @@ impl Service {
     }
 
     /// Denies a vote. A voter that has just restarted answers this way while a lease from before the
-    /// restart may still bind it (`liveness::vote_lease`).
+    /// restart may still bind it (`liveness::vote_lease`). So does a voter that is replacing the candidate as
+    /// its leader (`liveness::replace_leader`).
     fn deny_vote(&self) -> PeerResponse {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         PeerResponse::Voted {
