@@ -267,6 +267,18 @@ fn followers_replace_a_leader_that_is_too_far_away_to_serve() {
     });
 }
 
+/// Such a leader confirms every read, and refuses about half of the forwarded writes.
+#[test]
+fn followers_replace_a_leader_whose_lease_has_gaps() {
+    on_quiet_cluster(|world, [leader, one, other]| {
+        for follower in [one, other] {
+            inject(world, leader, &Lasting::FarFrom(follower, 540));
+        }
+        world.pass(PROMISE / 2);
+        assert_ne!(latest_leader(world).1, leader);
+    });
+}
+
 #[test]
 fn followers_replace_a_leader_that_they_cannot_connect_to() {
     on_quiet_cluster(|world, [leader, one, other]| {

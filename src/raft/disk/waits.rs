@@ -31,7 +31,7 @@ pub(crate) struct Waits {
     pub(crate) latency: Wait,
     /// The backlog that `latency` measures. The current backlog replaces it once it is committed.
     awaited: Work,
-    /// How long a leader has added no data while no quorum has disk space for writes.
+    /// How long this node has added no data as the leader, and has lacked the disk space or the quorum for it.
     pub(crate) room: Wait,
 }
 

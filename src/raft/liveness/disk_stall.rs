@@ -139,7 +139,8 @@ fn advance(waits: &mut Waits, context: &Context, passed: Duration) {
         .writes
         .advance(entries(metrics.last_applied.next_index()), passed);
     let done = context.shared.adding_writes.load(Ordering::Relaxed);
-    let asked = done + u64::from(leads && observe::progress(context).lacks_room());
+    // A follower counts too, so that the wait does not begin anew if it is elected.
+    let asked = done + u64::from(observe::progress(context).lacks_room());
     waits.room.advance(Work { asked, done }, passed);
 }
 

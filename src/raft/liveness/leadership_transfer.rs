@@ -227,7 +227,7 @@ async fn wait_until_matched(raft: &Raft, successor: u64) -> Result<(), CommandRe
     let has_matched = matched.await.is_ok();
     leader_metrics(raft)?;
     if !has_matched {
-        return Err(CommandRefusal::Refused(format!(
+        return Err(CommandRefusal::NotYet(format!(
             "node {successor} has not stored the last entries in time; its disk or its link is slow"
         )));
     }

@@ -38,6 +38,7 @@ pub(crate) async fn run(router: Router) {
     let contact = &context.peers.local().leader_contact;
     // A new leader on slow disks needs most of `REQUEST_TIME` before it serves.
     let patience = REQUEST_TIME.max(4 * context.election_timeout);
+    let longest_round = POLL_INTERVAL + stall_timeout(context.election_timeout);
     let mut leader = own_vote(context);
     // The time without service, less the time with service since. So an occasional success does not
     // excuse a leader that mostly fails.
@@ -50,7 +51,7 @@ pub(crate) async fn run(router: Router) {
             deficit.saturating_sub(began.elapsed())
         } else {
             // A pause of this process is not the leader's fault.
-            deficit + began.elapsed().min(POLL_INTERVAL + probe_time(context))
+            deficit + began.elapsed().min(longest_round)
         };
         let vote = own_vote(context);
         if vote.committed && vote != leader {
@@ -78,27 +79,29 @@ fn own_vote(context: &Context) -> Vote {
     to_vote(&context.raft.server_metrics().borrow_watched().vote)
 }
 
-fn probe_time(context: &Context) -> Duration {
-    2 * stall_timeout(context.election_timeout)
-}
-
 async fn is_served(router: &Router, leader: Vote) -> bool {
-    let Context { raft, peers, .. } = &router.context;
-    let time_limit = probe_time(&router.context);
+    let Context {
+        raft,
+        peers,
+        election_timeout,
+        ..
+    } = &router.context;
     if is_leader(raft) {
         return true;
     }
+    // The request takes two round trips. So it fails if one takes more than half of an election timeout,
+    // which is where the leader's lease has gaps, and it refuses some writes although it confirms reads.
+    let time_limit = stall_timeout(*election_timeout);
     let silence = peers.local().leader_contact.silence();
-    if silence.is_none_or(|silence| silence > time_limit) {
+    if silence.is_none_or(|silence| silence > 2 * time_limit) {
         return false;
     }
+    if let Ok(Ok(_)) = timeout(time_limit, router.ask_for_service()).await {
+        return true;
+    }
     // On a slow link, requests wait behind a large write. The leader works as long as that write arrives.
-    let is_receiving = || {
-        peers.existing_link(leader.node_id).is_some()
-            && peers.traffic().has_received_within(time_limit)
-    };
-    let asked = timeout(time_limit, router.ask_for_service()).await;
-    matches!(asked, Ok(Ok(_))) || is_receiving()
+    peers.existing_link(leader.node_id).is_some()
+        && peers.traffic().has_received_within(2 * time_limit)
 }
 
 /// Whether this node and other unserved voters could elect one of themselves, and then take writes.

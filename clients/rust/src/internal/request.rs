@@ -36,6 +36,8 @@ const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 /// The maximum size of a response with written values. The largest is a node's whole history of 17 MiB,
 /// at up to six bytes of JSON for each byte.
 const MAX_VALUES_BYTES: u64 = 6 * (17 << 20);
+/// The maximum size of a response with a value of legacy data, which redb limits to 3 GiB.
+const MAX_STORED_BYTES: u64 = 6 * (3 << 30);
 /// How many characters of a server's code and message an error keeps. A node's own are shorter.
 const MAX_QUOTED_CHARS: usize = 2_000;
 /// The path prefix of keys and their values.
@@ -350,6 +352,10 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
             timed_out(SilenceKind::NotConnected, "no answer in time")
         }
         ureq::Error::Timeout(_) => timed_out(SilenceKind::TimedOut, "no answer in time"),
+        ureq::Error::BodyExceedsLimit(_) => {
+            let reason = "its response is larger than any that an Aspen node sends";
+            no_response(SilenceKind::Other, io::Error::other(reason))
+        }
         error => no_response(SilenceKind::Other, io::Error::other(error)),
     };
     Error::new(cause).with_doubt(doubt)
@@ -363,8 +369,8 @@ fn read_body(
     let declared = response.body().content_length();
     let max_bytes = match declared {
         _ if !has_values => MAX_RESPONSE_BYTES,
-        // Legacy data has values of any length. A node declares that length, and the index of the read.
-        Some(length) if index_in(response.headers()).is_some() => length.saturating_add(1),
+        // A node declares the length of a value, and the index of the read.
+        Some(length) if index_in(response.headers()).is_some() => MAX_STORED_BYTES.min(length) + 1,
         _ => MAX_VALUES_BYTES,
     };
     if declared.is_some_and(|length| length > max_bytes) {
