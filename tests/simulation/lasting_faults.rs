@@ -90,6 +90,11 @@ impl Scenario {
                 .all(|(node, fault)| *node != id || is_quick(fault))
     }
 
+    pub(crate) fn has_low_disk(&self) -> bool {
+        let mut faults = self.faults.iter();
+        faults.any(|(_, fault)| matches!(fault, Lasting::LowDisk | Lasting::HoveringDisk))
+    }
+
     /// Lets the free space of each hovering disk cross its reserve now and then.
     pub(crate) fn hover(&self, world: &mut World) {
         for (id, fault) in &self.faults {

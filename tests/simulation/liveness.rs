@@ -95,7 +95,10 @@ fn wait_for_service(world: &mut World, observer: &mut Observer, scenario: &Scena
         panic!("the quorum does not serve\n{}", observer.chart());
     };
     observer.assert_ready_nodes_write();
-    observer.assert_no_ttl_ran_in_an_outage();
+    // TTLs run on a leader that has room only for deletes.
+    if !scenario.has_low_disk() {
+        observer.assert_no_ttl_ran_in_an_outage();
+    }
     outage
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::raft::timing::SLOWEST_SYNC;
+use crate::raft::timing::{SLOWEST_SYNC, TOO_SLOW};
 use crate::raft_log::work::Work;
 
 /// [`Wait::longest`] remembers a wait for one to two of these periods, so that a slow disk does not look
@@ -99,7 +99,7 @@ impl Wait {
             self.completed = [self.completed[1], Duration::ZERO];
         }
         // A longer wait is an outage, which says nothing about the work after it.
-        if wait <= SLOWEST_SYNC {
+        if wait <= TOO_SLOW {
             self.completed[1] = self.completed[1].max(wait);
         }
     }
@@ -120,7 +120,9 @@ impl Wait {
 
     /// The longest recent wait, the current one included.
     pub(crate) fn longest(&self) -> Duration {
-        self.peaks[0].max(self.peaks[1]).max(self.usual())
+        // An old measurement alone must not rule a node out: it may get no work that would correct it.
+        let remembered = self.usual().min(SLOWEST_SYNC);
+        self.peaks[0].max(self.peaks[1]).max(remembered)
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::leadership_transfer::{is_leader, known_leader};
 use super::observe;
+use super::progress::can_store;
 use super::vote_lease::VoteLease;
 use crate::raft::context::Context;
 use crate::raft::timing::{LONG_HANG, stall_timeout};
@@ -32,8 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node leaves the election to a better node until there has been no leader for this many election
-/// timeouts plus [`LONG_HANG`]. Then it stands after all, because the better node may lack entries and be
-/// unable to win.
+/// timeouts. Then it stands after all, because the better node may lack entries and be unable to win. A node
+/// that has given way, or that cannot even store entries, waits [`LONG_HANG`] longer, and so comes last.
 const HOLD_BACK_TIMEOUTS: u32 = 6;
 
 /// Keeps a leader's reports current. Runs until it is dropped.
@@ -57,7 +58,6 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
     let election_timeout = context.election_timeout;
     let forming_cluster = &context.shared.run.forming_cluster;
     let earliest_election = vote_lease.earliest_election(election_timeout);
-    let hold_time = HOLD_BACK_TIMEOUTS * election_timeout + LONG_HANG;
     let (mut last_leader, mut next_round) = (Instant::now(), Instant::now());
     // The term in which this node gave up its leadership; cleared once a later term has a leader.
     let mut gave_way_in = None;
@@ -74,6 +74,10 @@ pub(crate) async fn run(context: Context, vote_lease: VoteLease) {
         }
         let leads = metrics.state == ServerState::Leader && gave_way_in != Some(term);
         let progress = observe::progress(&context);
+        let mut hold_time = HOLD_BACK_TIMEOUTS * election_timeout;
+        if gave_way_in.is_some() || !can_store(&progress.own.log) {
+            hold_time += LONG_HANG;
+        }
         let is_suspect = if leads {
             progress.is_in_trouble()
         } else {

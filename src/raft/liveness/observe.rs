@@ -1,11 +1,12 @@
 //! Collects the facts of [`ClusterProgress`]: from this node, from openraft, and from the members' reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
+use tokio::time::timeout;
 
 use super::leadership_transfer::is_leader;
 use super::progress::{ClusterProgress, Peer};
@@ -13,7 +14,7 @@ use crate::protocol::peer::{PeerResponse, encode};
 use crate::protocol::report::{Report, SpaceLevel};
 use crate::raft::context::Context;
 use crate::raft::network::grpc;
-use crate::raft::timing::stall_timeout;
+use crate::raft::timing::{PRE_VOTE_TIME, stall_timeout};
 use crate::raft::types::{RaftLogId, Types};
 
 /// What this node knows now, without asking any member: the members' reports are the ones it received last.
@@ -103,18 +104,28 @@ pub(crate) fn own_report(context: &Context) -> Report {
 }
 
 /// The response to [`ask`]. With `with_reach`, this node first asks the other voters for their reports, and
-/// lists the voters that have answered.
+/// lists the voters that have answered promptly.
 pub(crate) async fn respond(context: &Context, with_reach: bool) -> Report {
     if !with_reach {
         return own_report(context);
     }
-    let progress = fresh_progress(context, voters(context), false).await;
-    let others = progress.others.into_iter();
-    let reaches = others.filter_map(|(id, peer)| Some((id, peer.report?.log)));
+    let reports = prompt_reports(context).await;
+    let reaches = reports.into_iter().map(|(id, report)| (id, report.log));
     Report {
         reaches: Some(reaches.collect()),
         ..own_report(context)
     }
+}
+
+/// The reports of the other voters that answer promptly enough to take part in an election.
+pub(super) async fn prompt_reports(context: &Context) -> BTreeMap<u64, Report> {
+    let time_limit = PRE_VOTE_TIME.of(stall_timeout(context.election_timeout));
+    let others = voters(context).into_iter().filter(|id| *id != context.id);
+    let asked = others.map(|id| async move {
+        let report = timeout(time_limit, ask(context, id, false)).await;
+        Some((id, report.ok()??))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 pub(crate) fn voters(context: &Context) -> BTreeSet<u64> {
@@ -166,7 +177,7 @@ pub(crate) async fn ask(context: &Context, id: u64, with_reach: bool) -> Option<
         let question = encode(&with_reach).ok()?.into();
         link.unary(grpc::REPORT, question, time_limit).await.ok()
     };
-    tokio::time::timeout(time_limit, asked).await.ok()?
+    timeout(time_limit, asked).await.ok()?
 }
 
 /// The response to a leader that looks for a successor, at an operator's request or before it stops.

@@ -260,8 +260,7 @@ impl ClusterProgress {
     pub(super) fn is_paused(&self) -> bool {
         let writes = self.waits.writes;
         let quorum = self.quorum_time(self.id, &self.logs(), SpaceLevel::Deletes, |log| log.waited);
-        writes.current > writes.usual() + OVERDUE
-            || quorum.is_none_or(|waited| waited > SLOWEST_SYNC)
+        writes.current > writes.usual() + OVERDUE || quorum.is_none_or(|waited| waited > TOO_SLOW)
     }
 
     /// Whether member `id` has recently needed half of the stall timeout for a sync.

@@ -9,10 +9,8 @@
 //! To Raft, an ignored append is a delayed one, so nothing here can affect safety. A minority never ignores
 //! its leader, which may need those members to serve the others.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,10 +18,9 @@ use super::leadership_transfer::{is_leader, is_quorum};
 use super::observe;
 use super::progress::can_store;
 use crate::model::entry::Vote;
-use crate::protocol::report::Report;
 use crate::raft::context::Context;
 use crate::raft::router::Router;
-use crate::raft::timing::{PRE_VOTE_TIME, REQUEST_TIME, stall_timeout};
+use crate::raft::timing::{REQUEST_TIME, stall_timeout};
 use crate::raft::types::to_vote;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -106,18 +103,9 @@ async fn is_served(router: &Router, leader: Vote) -> bool {
 
 /// Whether this node and other unserved voters could elect one of themselves, and then take writes.
 async fn can_replace(context: &Context, leader: u64) -> bool {
-    let mut voters = observe::voters(context);
-    voters.remove(&leader);
-    // A voter that answers more slowly than this could not take part in an election.
-    let time_limit = PRE_VOTE_TIME.of(context.election_timeout);
-    let asked = voters.into_iter().map(|id| async move {
-        if id == context.id {
-            return Some((id, observe::own_report(context)));
-        }
-        let report = timeout(time_limit, observe::ask(context, id, false)).await;
-        Some((id, report.ok()??))
-    });
-    let mut willing: BTreeMap<u64, Report> = join_all(asked).await.into_iter().flatten().collect();
+    let mut willing = observe::prompt_reports(context).await;
+    willing.insert(context.id, observe::own_report(context));
+    willing.remove(&leader);
     willing.retain(|_, report| report.outage.is_some() && can_store(&report.log));
     let metrics = context.raft.metrics();
     willing.contains_key(&context.id)
