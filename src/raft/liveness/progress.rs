@@ -96,16 +96,13 @@ impl ClusterProgress {
         peer.is_none_or(|peer| is_reachable(peer.silence, self.election_timeout))
     }
 
-    /// How long the fastest quorum that includes `leader` takes: the `time` of its slowest log. Only logs
-    /// with at least `room` count, and the result is `None` if they form no such quorum.
-    fn quorum_time(
-        &self,
-        leader: u64,
-        logs: &BTreeMap<u64, LogProgress>,
-        room: SpaceLevel,
-        time: fn(&LogProgress) -> Duration,
-    ) -> Option<Duration> {
-        let time_of = |id: &u64| logs.get(id).filter(|log| log.room >= room).map(time);
+    /// How long the fastest quorum that includes `leader` takes: the sync time of its slowest log. Only logs
+    /// with room for writes count, and the result is `None` if they form no such quorum.
+    fn quorum_time(&self, leader: u64, logs: &BTreeMap<u64, LogProgress>) -> Option<Duration> {
+        let time_of = |id: &u64| {
+            let log = logs.get(id)?;
+            (log.room >= SpaceLevel::Writes).then_some(log.sync_time)
+        };
         let mut slowest = time_of(&leader)?;
         for voters in &self.voters {
             let mut times = Vec::from_iter(voters.iter().filter_map(time_of));
@@ -118,9 +115,7 @@ impl ClusterProgress {
     /// How long a commit takes if this node leads. `None` if this node could take no writes.
     fn own_commit_time(&self) -> Option<Duration> {
         self.own.apply_time?;
-        self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| {
-            log.sync_time
-        })
+        self.quorum_time(self.id, &self.logs())
     }
 
     /// How long a commit would take if member `id` led. `None` if that member should not take over.
@@ -132,7 +127,7 @@ impl ClusterProgress {
             // This node has entries that the member never gets, so this node would not vote for the member.
             logs.remove(&self.id);
         }
-        let time = self.quorum_time(id, &logs, SpaceLevel::Writes, |log| log.sync_time)?;
+        let time = self.quorum_time(id, &logs)?;
         Some(time.max(report.apply_time?))
     }
 
@@ -143,8 +138,7 @@ impl ClusterProgress {
 
     /// Whether this leader, or the quorum that it reaches, has too little room for writes.
     pub(crate) fn lacks_room(&self) -> bool {
-        let time = self.quorum_time(self.id, &self.logs(), SpaceLevel::Writes, |log| log.waited);
-        self.own.is_short_of_space() || time.is_none()
+        self.own.is_short_of_space() || self.quorum_time(self.id, &self.logs()).is_none()
     }
 
     /// Whether this leader should look for a [better one](Self::better_leader). Other slow work than
@@ -256,11 +250,11 @@ impl ClusterProgress {
     }
 
     /// Whether clients could not renew their keys in time, so that no TTL may run: a write waits longer than
-    /// usual, or the disks of each quorum hang or are full.
+    /// usual, or this leader has no room even for deletes. The state of the followers does not count: if they
+    /// cannot store a renewal, the renewal waits.
     pub(super) fn is_paused(&self) -> bool {
         let writes = self.waits.writes;
-        let quorum = self.quorum_time(self.id, &self.logs(), SpaceLevel::Deletes, |log| log.waited);
-        writes.current > writes.usual() + OVERDUE || quorum.is_none_or(|waited| waited > TOO_SLOW)
+        writes.current > writes.usual() + OVERDUE || self.own.log.room < SpaceLevel::Deletes
     }
 
     /// Whether member `id` has recently needed half of the stall timeout for a sync.

@@ -80,10 +80,10 @@ fn ttls_pause_while_a_write_would_wait_longer_than_usual() {
         (&[FULL, FULL, FULL], 0, 0, false),
         (&[0, 500, DOWN], 500, 0, true),
         (&[500, 0, 0], 500, 0, true),
-        (&[0, DOWN, DOWN], 0, 0, true),
+        (&[0, DOWN, DOWN], 500, 0, true),
         (&[0, 2_900, DOWN], 2_900, 3_000, false),
         (&[0, 2_900, DOWN], 0, 0, false),
-        (&[0, 4_000, DOWN], 0, 0, true),
+        (&[0, 4_000, DOWN], 4_000, 3_000, true),
     ] {
         let mut progress = cluster(states);
         progress.waits.writes.current = Duration::from_millis(waited);
