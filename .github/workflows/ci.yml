@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 240
     container:
       # The scripts need Debian, and the packages must be built on the oldest one that they support.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests boot systemd on loop devices, and their orphans must be reaped.
       options: --privileged --cgroupns=host --init
       volumes:
@@ -30,6 +30,9 @@ jobs:
           # The tests build the previous release from its commit.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run
       - name: Train the node, and test the package that is built with its profile
         if: github.ref_type == 'tag'

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The fuzz targets keep their files in /dev/shm.
       options: --shm-size=4g
     steps:
@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: 360
     # ci.yml gives the reasons for these settings.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --cgroupns=host --init
       volumes:
         - /dev:/dev
@@ -51,6 +51,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run --install
       - run: tests/previous-release build
       - run: cargo install --locked --debug just@1.48.1

@@ -1,5 +1,5 @@
 //! Standard clients of server-sent events, without retry code of their own, get every change once and
-//! in order: Chromium, and versions 2 and 4 of npm's `eventsource`.
+//! in order: Chromium, and versions 2 and 5 of npm's `eventsource`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -199,8 +199,8 @@ if (found.join() !== "hello,hello,key_not_found,SQLite format 3") throw new Erro
             "openapi-typescript openapi.json -o aspen.ts",
             // Where both the compiler and the program look for libraries.
             "ln -s {tools}/node_modules node_modules",
-            "tsc --strict --target es2022 --module nodenext --skipLibCheck use.ts",
-            "node use.js {node}",
+            "tsc --strict --noEmit --target es2022 --module nodenext --skipLibCheck use.ts",
+            "node use.ts {node}",
         ],
     );
 }
