@@ -191,8 +191,9 @@ impl Provider for AdoptedId {
 pub(super) fn extraction_problems(errors: figment::Error) -> Vec<ConfigProblem> {
     let problems = errors.into_iter().map(|error| ConfigProblem {
         place: error
-            .metadata
-            .map_or_else(|| "default".into(), |m| m.name.into_owned()),
+            .origins()
+            .first()
+            .map_or_else(|| "default".into(), |it| it.metadata.name.to_string()),
         key: Some(error.path.join(".")),
         message: error.kind.to_string(),
     });

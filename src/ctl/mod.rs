@@ -325,7 +325,6 @@ fn parse_timeout(text: &str) -> Result<u64, String> {
 }
 
 /// Runs the command, and returns the exit code of the process.
-#[must_use]
 pub fn run(arguments: &CtlArguments) -> ExitCode {
     // This call makes a file size limit cause an error instead of a fatal signal. Its own error
     // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.

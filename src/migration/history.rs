@@ -212,7 +212,7 @@ fn read_tail(path: &Path) -> std::io::Result<String> {
     file.seek(SeekFrom::Start(length.saturating_sub(HISTORY_TAIL_BYTES)))?;
     let mut bytes = Vec::new();
     file.take(HISTORY_TAIL_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 /// Why the history could not be read or written.

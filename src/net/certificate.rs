@@ -21,7 +21,7 @@ use crate::os::exit::Exit;
 
 /// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
 /// expiry, so the warnings appear only if the automatic renewal has failed.
-pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(14 * 24);
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, StorageBackend, Table};
 
@@ -57,7 +57,7 @@ pub(super) struct LogFile {
     /// `None` once closed.
     database: RwLock<Option<Attached>>,
     /// Held during a write transaction.
-    writing: Mutex<()>,
+    writing: FairMutex<()>,
     /// While a write transaction is open, the last commit before it. Reads use this commit, so that they
     /// never wait for a write.
     before_write: Mutex<Option<Arc<PinnedCommit>>>,
@@ -179,7 +179,7 @@ impl LogFile {
             path: path.to_owned(),
             enospc_retry,
             database: RwLock::new(Some(database)),
-            writing: Mutex::default(),
+            writing: FairMutex::default(),
             before_write: Mutex::default(),
             corruption: OnceLock::new(),
             corrupt_up_to: Mutex::default(),

@@ -257,8 +257,8 @@ impl Wal {
             node,
             index,
         ];
-        for (place, number) in record.chunks_exact_mut(8).zip(head) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in record.as_chunks_mut().0.iter_mut().zip(head) {
+            *place = number.to_le_bytes();
         }
         let sum = checksum(record);
         record[CHECKSUM].copy_from_slice(&sum.to_le_bytes());

@@ -1,6 +1,5 @@
 //! Keeps the node's [`ClusterRecord`] current.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub(super) async fn before_serving(configuration: &Arc<Configuration>, node: &No
 }
 
 /// Records the cluster of a member once it has an ID, and when the members change.
-pub(super) async fn run(configuration: &Arc<Configuration>, node: &Node) -> Infallible {
+pub(super) async fn run(configuration: &Arc<Configuration>, node: &Node) -> ! {
     loop {
         let status = node.status();
         if is_member(&status) && !status.cluster_id.is_empty() {

@@ -1,7 +1,6 @@
 //! Keeps [`KnownMembers`] current while the node serves.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::pending;
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The node's status may show a change a moment after it is signalled.
 const PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) async fn run(loaded: &LoadedConfig, node: &Node) -> Infallible {
+pub(super) async fn run(loaded: &LoadedConfig, node: &Node) -> ! {
     // Only a systemd service with a secret can have a cluster file, and it owns this directory.
     let own_dir = std::env::var_os("CONFIGURATION_DIRECTORY");
     let cluster = &loaded.settings.cluster;
@@ -32,7 +31,7 @@ pub(super) async fn run(loaded: &LoadedConfig, node: &Node) -> Infallible {
         {
             file
         }
-        _ => return pending().await,
+        _ => pending().await,
     };
     let mut recorded = None;
     loop {

@@ -1,7 +1,6 @@
 //! What a node does from `READY=1` until a stop is requested: it reloads on SIGHUP, pings the
 //! watchdog, keeps its status line current, and watches for failures.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the node checks whether certificates expire soon.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_hours(24);
 
 /// What the service manager was told with `READY=1`.
 pub(super) struct ReadyStatus {
@@ -228,7 +227,7 @@ fn what_it_waits_for(status: &RaftStatus) -> Option<String> {
 
 /// Clears the warning of an empty start once the node has data. It runs apart from the status checks,
 /// because it reads the disk.
-async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
+async fn notice_first_data(app_state: AppState, node: &Node) -> ! {
     while app_state.refresh_prior_data(node).await.is_some() {
         sleep(STATUS_INTERVAL).await;
     }

@@ -20,7 +20,7 @@ use crate::os::threads::{self, NoThread};
 use crate::telemetry::{self, events};
 
 /// How long a start may go without progress.
-const LIMIT: Duration = Duration::from_secs(5 * 60);
+const LIMIT: Duration = Duration::from_mins(5);
 /// The number of checks within [`LIMIT`]. The watchdog counts checks instead of measuring time. So
 /// time in which the process or the machine was suspended is not mistaken for a hang.
 const POLLS_PER_LIMIT: u32 = 300;

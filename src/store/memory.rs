@@ -94,7 +94,7 @@ impl Memory {
 }
 
 impl Rows for Data {
-    type Error = std::convert::Infallible;
+    type Error = !;
 
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error> {
         Ok(self.pairs.get(key).map(|value| (**value).to_owned()))

@@ -114,7 +114,7 @@ pub(crate) fn changed_by(bytes: &[u8]) -> Vec<u8> {
         file.not_closed();
     }
     // A page, a byte in it, and what it becomes.
-    for change in bytes.get(1..).unwrap_or_default().chunks_exact(5) {
+    for change in bytes.get(1..).unwrap_or_default().as_chunks::<5>().0 {
         let page = pages[usize::from(u16::from_le_bytes([change[0], change[1]])) % pages.len()];
         let byte = usize::from(u16::from_le_bytes([change[2], change[3]])) % PAGE;
         file.0[page + byte] = change[4];

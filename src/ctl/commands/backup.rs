@@ -45,7 +45,7 @@ const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
 /// After this time without a write, a temporary file on a network file system counts as the
 /// leftover of a killed `aspenctl`. Elsewhere its lock tells.
-const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
+const LEFTOVER_AGE: Duration = Duration::from_hours(1);
 
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]

@@ -63,7 +63,7 @@ pub(super) fn roll_back(options: &rollback::RollbackOptions, json: bool) -> Resu
 /// The content of a small text file, through links.
 fn read_text(path: &Path) -> Option<String> {
     let bytes = durable::read_regular_following_links(path, MAX_TEXT_BYTES).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }
 
 /// The present time in UTC, for the name of what is set aside.

@@ -8,7 +8,7 @@ use crate::ctl::output;
 use crate::os::exit::Exit;
 
 /// How long a member waits for the others: an operator may be going from machine to machine.
-pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_mins(10);
 /// From then on, the operator is told why the command waits.
 pub(super) const NOTICE_DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(300);

@@ -145,10 +145,9 @@ impl Source {
             // lost.
             loss = Loss::default();
         }
-        let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
         let lost = loss.gaps.into_iter().map(|gap| LostKeys {
-            from: gap.after.map(text),
-            to: gap.before.map(text),
+            from: gap.after.map(String::from_utf8_lossy_owned),
+            to: gap.before.map(String::from_utf8_lossy_owned),
         });
         let lost: Vec<_> = lost.collect();
         Ok(Salvaged {
@@ -159,7 +158,11 @@ impl Source {
             lost_one_by_one: lost.clone(),
             lost,
             has_orphans: !loss.orphans.is_empty(),
-            suspect: loss.orphans.into_iter().map(text).collect(),
+            suspect: loss
+                .orphans
+                .into_iter()
+                .map(String::from_utf8_lossy_owned)
+                .collect(),
             has_all_ttls: expiries.is_some(),
             matches_checksum,
             other: OtherTables {

@@ -30,7 +30,6 @@
 mod activity;
 pub(super) mod turns;
 
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -213,7 +212,7 @@ fn respond(
     guard: Arc<RequestGuard>,
     activity: SharedActivity,
     timeouts: Timeouts,
-) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+) -> impl Future<Output = Result<Response<ResponseBody>, !>> + use<> {
     let arrival = Arrival::on(socket, request.headers());
     let has_no_body = request.body().is_end_stream();
     activity.lock().begin_request(has_no_body);

@@ -72,10 +72,7 @@ impl ChangePieces {
                 out.extend(b",\"value\":");
             }
             let value = change.value.as_deref();
-            let mut to = value.map_or(0, str::len).min(from + PIECE_BYTES);
-            while value.is_some_and(|value| !value.is_char_boundary(to)) {
-                to += 1;
-            }
+            let to = value.map_or(0, |value| value.ceil_char_boundary(from + PIECE_BYTES));
             // A part of a value is encoded as a string, and loses the quotes where it is joined.
             let opening_quote = out.len();
             serde_json::to_writer(&mut out, &value.map(|value| &value[from..to]))?;

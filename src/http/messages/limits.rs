@@ -296,7 +296,6 @@ fn body_too_large() -> ApiError {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::collections::VecDeque;
-    use std::convert::Infallible;
     use std::task::{Context, Poll};
 
     use axum::body::HttpBody;
@@ -309,12 +308,12 @@ mod tests {
 
     impl HttpBody for Pieces {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
 
         fn poll_frame(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
         }
     }
@@ -378,11 +377,11 @@ mod tests {
         struct Stalled;
         impl HttpBody for Stalled {
             type Data = Bytes;
-            type Error = Infallible;
+            type Error = !;
             fn poll_frame(
                 self: Pin<&mut Self>,
                 _: &mut Context<'_>,
-            ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+            ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
                 Poll::Pending
             }
         }

@@ -38,7 +38,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// The longest delay between a start and the first comparison. A node does not remember comparisons
 /// from before its start. If it waited for a whole interval, a cluster whose nodes restart more
 /// often than that would never be compared.
-pub(crate) const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
+pub(crate) const FIRST_DELAY: Duration = Duration::from_hours(1);
 /// How often a node that does not lead checks whether it has become the leader.
 const LEADERSHIP_POLL: Duration = Duration::from_secs(60);
 /// The leader estimates which entry it will apply `LOOKAHEAD` from now, and asks for the digests at

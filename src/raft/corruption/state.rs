@@ -291,7 +291,7 @@ impl CorruptionState {
 
 fn recorded_cause(log: &Log) -> Result<Option<String>, LogError> {
     let cause = log.meta(CORRUPTION)?.filter(|cause| !cause.is_empty());
-    Ok(cause.map(|cause| String::from_utf8_lossy(&cause).into_owned()))
+    Ok(cause.map(String::from_utf8_lossy_owned))
 }
 
 /// Records in the `log` of a stopped node that its state machine was replaced and is intact. The history

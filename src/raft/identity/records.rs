@@ -196,5 +196,5 @@ pub(crate) fn is_superseded(log: &Log) -> Result<bool, StartError> {
 /// The reason that [`record_orphaned`] has recorded, if any.
 pub(crate) fn orphaned(log: &Log) -> Result<Option<String>, StartError> {
     let reason = log.meta(ORPHANED)?.filter(|reason| !reason.is_empty());
-    Ok(reason.map(|reason| String::from_utf8_lossy(&reason).into_owned()))
+    Ok(reason.map(String::from_utf8_lossy_owned))
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::telemetry::events;
 use crate::telemetry::rate_limit::{LogDecision, RateLimit, ReasonLimit};
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 /// The minimum interval between two summary lines.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of characters in a reason; this node's own reasons are shorter.

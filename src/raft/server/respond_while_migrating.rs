@@ -5,7 +5,6 @@
 //! answers each [`Hello`] and closes the connection. With TLS, only peers with a trusted certificate
 //! get a response.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,14 +35,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) async fn respond_while_migrating(
     options: Options,
     progress: impl Fn() -> Option<MigrationProgress>,
-) -> Infallible {
+) -> ! {
     while progress().is_none() {
         sleep(POLL_INTERVAL).await;
     }
     // A node that is alone must not open its peer port. Only the configuration can show peers now:
     // the membership is in the data, which is not open yet.
     if !options.join && !has_others(options.members.keys(), options.id) {
-        return pending().await;
+        pending::<!>().await;
     }
     let (local, listener) = match listen(&options).await {
         Ok(listening) => listening,
@@ -55,7 +54,7 @@ pub(crate) async fn respond_while_migrating(
                 "Other nodes are not told of the migration: {}",
                 Chain(&error)
             );
-            return pending().await;
+            pending().await
         }
     };
     let mut handshakes = JoinSet::new();

@@ -1,6 +1,5 @@
 //! Handles requests from other nodes.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,7 +173,7 @@ impl Service {
         closing: watch::Receiver<bool>,
         receipts: Receipts,
         request: Request<Incoming>,
-    ) -> Result<Response<Body>, Infallible> {
+    ) -> Result<Response<Body>, !> {
         let path = request.uri().path().to_owned();
         let rpc = Rpc {
             service: self,

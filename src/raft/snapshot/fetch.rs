@@ -27,7 +27,7 @@ use crate::telemetry::Chain;
 
 /// How long a member may take to make and check its copy. The limit can be this long, because
 /// `network::keep_alive` detects a member that is gone.
-const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
+const COPY_TIME: Duration = Duration::from_hours(6);
 
 /// The requesting node recognizes [`FetchError::Behind`] by this text, so it must not change.
 const HAS_APPLIED_LESS: &str = "it has applied less than this node";

@@ -401,7 +401,7 @@ fn verify_metadata_and_idempotency(
     let mut digester = Digester::default();
     sqlite::scan_idempotency(connection, |index, key, record| {
         idempotency::digest(&mut digester, index, key, record);
-        Ok::<_, std::convert::Infallible>(())
+        Ok::<_, !>(())
     })
     .map_err(failed)?;
     expected.compare_idempotency(digester.finish())?;

@@ -123,17 +123,41 @@ fn replace_system_calls() -> Option<()> {
             }
         }};
     }
-    replace!(c"open", open(path: *const c_char, flags: c_int, mode: c_int) -> c_int);
-    replace!(c"openDirectory", open_directory(path: *const c_char, out: *mut c_int) -> c_int);
+    replace!(
+        c"open",
+        open(path: *const c_char, flags: c_int, mode: c_int) -> c_int
+    );
+    replace!(
+        c"openDirectory",
+        open_directory(path: *const c_char, out: *mut c_int) -> c_int
+    );
     replace!(c"unlink", unlink(path: *const c_char) -> c_int);
-    replace!(c"write", write(file: c_int, from: *const c_void, bytes: usize) -> isize);
+    replace!(
+        c"write",
+        write(file: c_int, from: *const c_void, bytes: usize) -> isize
+    );
     replace!(c"ftruncate", truncate(file: c_int, length: off_t) -> c_int);
-    replace!(c"fchown", keep_owner(file: c_int, user: libc::uid_t, group: libc::gid_t) -> c_int);
+    replace!(
+        c"fchown",
+        keep_owner(file: c_int, user: libc::uid_t, group: libc::gid_t) -> c_int
+    );
     // A build of SQLite uses either `pread` or `pread64`, and either `pwrite` or `pwrite64`.
-    replace!(c"pread", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
-    replace!(c"pread64", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
-    replace!(c"pwrite", write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize);
-    replace!(c"pwrite64", write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize);
+    replace!(
+        c"pread",
+        read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize
+    );
+    replace!(
+        c"pread64",
+        read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize
+    );
+    replace!(
+        c"pwrite",
+        write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize
+    );
+    replace!(
+        c"pwrite64",
+        write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize
+    );
     Some(())
 }
 

@@ -26,7 +26,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 
 use self::catch_up::{AppliedCounts, WriteThrottle};
 pub(super) use self::layers::Layers;
@@ -53,7 +53,7 @@ pub(super) struct LiveState {
     copy: Mutex<Option<Successor>>,
     /// Held while a batch is applied, and during the switch, so that the switch falls between two
     /// batches.
-    pub(super) applying: Mutex<()>,
+    pub(super) applying: FairMutex<()>,
     /// `None` after the switch, and once closed.
     pub(super) layers: RwLock<Option<Layers>>,
     /// What the layers have applied.
@@ -96,7 +96,7 @@ impl LiveState {
             source_commit: source.source.commit(),
             layers: RwLock::new(Some(Layers::create(source, dir.changes_path())?)),
             copy: Mutex::default(),
-            applying: Mutex::default(),
+            applying: FairMutex::default(),
             write_throttle: Mutex::default(),
             pool_size,
         })

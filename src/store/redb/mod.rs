@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 
@@ -89,7 +89,7 @@ pub(super) struct RedbBackend {
     /// the file is replaced.
     snapshots: RwLock<()>,
     /// Held during a write transaction. Lock `state` before this mutex.
-    writing: Mutex<()>,
+    writing: FairMutex<()>,
     stop: Arc<AtomicBool>,
     /// Set when a commit did not reach the disk. This process must then not reopen the file: it
     /// could find the commit in the page cache and take it for durable, and no later sync would
@@ -130,7 +130,7 @@ impl RedbBackend {
             state: RwLock::new(DatabaseState::Open(database)),
             applied: RwLock::new(applied),
             snapshots: RwLock::new(()),
-            writing: Mutex::default(),
+            writing: FairMutex::default(),
             stop: Arc::default(),
             sync_failed: AtomicBool::new(false),
             needs_empty_commit: AtomicBool::new(false),

@@ -30,7 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 use rusqlite::Connection;
 
 use super::SharedDatabase;
@@ -257,7 +257,7 @@ impl SharedDatabase {
 
     /// Locks the writer for the last step. Returns `None` if `priority` is `WhileIdle` and there was a
     /// new commit. The count is read under the lock, so a commit that was in progress counts too.
-    fn block_writer(&self, priority: Priority) -> Option<MutexGuard<'_, Option<SqliteWriter>>> {
+    fn block_writer(&self, priority: Priority) -> Option<FairMutexGuard<'_, Option<SqliteWriter>>> {
         let writer = self.writer.lock();
         match priority {
             Priority::WhileIdle { commits } if commits != self.wal_monitor.commits() => None,

@@ -54,7 +54,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RecursiveRwLock, RwLock};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
@@ -109,10 +109,9 @@ pub(super) struct SqliteBackend {
 /// The state that [`SqliteBackend`] shares with the thread that checkpoints.
 struct SharedDatabase {
     path: PathBuf,
-    /// `None` once closed. This mutex is eventually fair: about every 0.5 ms, an unlock hands it
-    /// to the thread that has waited longest. So a checkpoint gets it on a busy node too.
-    writer: Mutex<Option<SqliteWriter>>,
-    checkpointer: Mutex<Option<Checkpointer>>,
+    /// `None` once closed. The mutex is fair, so that a checkpoint gets it on a busy node too.
+    writer: FairMutex<Option<SqliteWriter>>,
+    checkpointer: FairMutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
     applied_file: AppliedFile,
@@ -122,7 +121,7 @@ struct SharedDatabase {
     row_check: RowCheck,
     /// Locked for reading while a snapshot or a digest is made. Locked for writing while the file
     /// is exchanged or closed, and during the last step of a checkpoint.
-    snapshots: RwLock<()>,
+    snapshots: RecursiveRwLock<()>,
     /// The number of snapshots and digests that are being made. While it is not 0, the write-ahead
     /// log cannot be reset.
     copying: AtomicU64,
@@ -152,12 +151,12 @@ impl SqliteBackend {
             path: path.to_owned(),
             has_page_checksums: AtomicBool::new(writer.has_page_checksums),
             row_check: RowCheck::default(),
-            writer: Mutex::new(Some(writer)),
-            checkpointer: Mutex::new(Some(checkpointer)),
+            writer: FairMutex::new(Some(writer)),
+            checkpointer: FairMutex::new(Some(checkpointer)),
             pool,
             applied: RwLock::new(applied),
             applied_file,
-            snapshots: RwLock::new(()),
+            snapshots: RecursiveRwLock::new(()),
             copying: AtomicU64::new(0),
             wal_monitor,
             threshold,
@@ -409,7 +408,7 @@ impl backend::BackendFile for SqliteBackend {
     fn metadata(&self) -> Result<Metadata, StorageError> {
         match self.database.read(sqlite::metadata) {
             Err(error) if error.has_wrong_content() => {
-                let _blocks_install = self.database.snapshots.read_recursive();
+                let _blocks_install = self.database.snapshots.read();
                 unverified_metadata(&self.database.path)
             }
             records => Ok(Metadata::new(records?)?),

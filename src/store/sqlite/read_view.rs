@@ -59,7 +59,7 @@ impl SharedDatabase {
         // While the connection is open, no other thread may exchange the file or close a descriptor of
         // the file, which would drop SQLite's locks. The lock is taken recursively, because a write
         // within a view may need a second view to check the rows.
-        let _blocks_install = self.snapshots.read_recursive();
+        let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }

@@ -59,7 +59,7 @@ impl SharedDatabase {
 
     fn require_no_other_user(&self) -> Result<(), StorageError> {
         // The descriptor must not outlive an exchange: closing it would drop SQLite's new locks.
-        let _blocks_install = self.snapshots.read_recursive();
+        let _blocks_install = self.snapshots.read();
         let file = self
             .writer
             .lock()

@@ -91,7 +91,7 @@ pub fn sqlite_table(database: &Path, table: &str) -> Table {
 /// Upper-case digits only; tens of megabytes, so without a call for each byte.
 fn unhex(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len() / 2);
-    for pair in text.as_bytes().chunks_exact(2) {
+    for pair in text.as_bytes().as_chunks::<2>().0 {
         // '0' is 0x30, 'A' is 0x41.
         let high = (pair[0] & 15) + 9 * (pair[0] >> 6);
         let low = (pair[1] & 15) + 9 * (pair[1] >> 6);

@@ -29,14 +29,8 @@ pub fn all_programs() -> [&'static str; 3] {
     [node_program(), migrate_program(), ctl_program()]
 }
 
-/// Cargo 1.94 and later name the program in the environment. Earlier ones put the test program into
-/// `deps`, beside the programs under test.
 fn program(name: &str) -> String {
-    std::env::var(format!("CARGO_BIN_EXE_{name}")).unwrap_or_else(|_| {
-        let test_program = std::env::current_exe().unwrap();
-        let path = test_program.parent().unwrap().with_file_name(name);
-        path.into_os_string().into_string().unwrap()
-    })
+    std::env::var(format!("CARGO_BIN_EXE_{name}")).expect("cargo must run the tests")
 }
 
 /// The top directory of the repository.

@@ -203,7 +203,7 @@ enum Class {
 
 fn pages(bytes: &[u8]) -> BTreeMap<Class, Vec<usize>> {
     let mut pages: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (number, page) in bytes.chunks_exact(PAGE).enumerate().skip(1) {
+    for (number, page) in bytes.as_chunks::<PAGE>().0.iter().enumerate().skip(1) {
         let class = match page[0] {
             1 => Class::Leaf,
             2 => Class::Branch,

@@ -108,7 +108,7 @@ impl Pages {
 
     /// Pages of zeros, the last of which redb does not use.
     pub(crate) fn free(&self) -> Vec<usize> {
-        let pages = self.0.chunks_exact(PAGE).enumerate();
+        let pages = self.0.as_chunks::<PAGE>().0.iter().enumerate();
         let zeros = pages.filter(|(_, page)| page.iter().all(|&byte| byte == 0));
         zeros.map(|(number, _)| number).collect()
     }

@@ -117,8 +117,8 @@ pub(crate) fn check(changes: &[u8]) -> Option<bool> {
     let mut others = statements();
     let statement = others.remove(usize::from(*which) % others.len());
     let mut words: Vec<_> = statement.split_whitespace().collect();
-    for change in changes.chunks_exact(3) {
-        let [at, how, by] = [change[0], change[1], change[2]].map(usize::from);
+    for change in changes.as_chunks::<3>().0 {
+        let [at, how, by] = change.map(usize::from);
         let (at, by) = (at % words.len(), WORDS[by % WORDS.len()]);
         match how % 3 {
             0 => words[at] = by,

@@ -30,7 +30,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// that the node can report the reason itself.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The response timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
-const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const FULL_SCAN_TIMEOUT: Duration = Duration::from_hours(1);
 /// The maximum size of a response without keys or values.
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 /// The maximum size of a response with written values. The largest is a node's whole history of 17 MiB,

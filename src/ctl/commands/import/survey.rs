@@ -105,7 +105,7 @@ impl RowSurvey {
             None => &mut self.unmarked,
         };
         let may_be_encoded = row.marked_by != Some(ImportFormat::Consul);
-        keys.add(Some(&row.key).filter(|_| may_be_encoded), row.place);
+        keys.add(may_be_encoded.then_some(&row.key), row.place);
         values.add(row.value.as_ref(), row.place);
     }
 

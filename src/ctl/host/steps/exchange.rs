@@ -34,7 +34,7 @@ use crate::os::threads::{self, SetOnDrop};
 use crate::raft::PeerTls;
 
 /// For each read and write. The receiver of a large file syncs it before it reads on.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
 /// For a request and its reply. A node that still runs sends neither.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_MESSAGE_BYTES: u64 = 1024;

@@ -41,7 +41,7 @@ use crate::telemetry::Chain;
 /// A node that has fetched this many copies within [`COPIES_PERIOD`] gives up, because the fault must be in
 /// its own hardware.
 const MAX_COPIES: usize = 3;
-const COPIES_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+const COPIES_PERIOD: Duration = Duration::from_hours(24);
 /// The pause after a failed attempt is this time, plus [`PAUSE_FACTOR`] times the duration of the attempt.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 4;

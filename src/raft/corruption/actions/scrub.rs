@@ -27,7 +27,7 @@ const PAUSE_FACTOR: u32 = 20;
 const SLACK: u32 = 8;
 /// The pause between the scrubs of a corrupt node doubles from this time up to [`LONGEST_RECHECK_PAUSE`].
 const FIRST_RECHECK_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_RECHECK_PAUSE: Duration = Duration::from_secs(60 * 60);
+const LONGEST_RECHECK_PAUSE: Duration = Duration::from_hours(1);
 
 /// Starts the task that schedules scrubs. An `interval` of zero turns only the periodic scrubs off.
 pub(crate) fn start(digests: &Digests, interval: Duration) -> AbortHandle {
