@@ -9,8 +9,9 @@ use super::{APACHE_TERMS, Crate, Result, spdx, stdout_of};
 
 /// The library itself, as the compiler's authors call its package.
 pub(super) const NAME: &str = "rust-std";
-/// The path prefix of the sources of the library's dependencies.
-const SOURCES: &str = "/rust/deps/";
+/// The path prefix of the sources of the library's dependencies. A hash of the registry follows it, and
+/// then the crate's directory.
+const SOURCES: &str = "/cargo/registry/";
 /// Dependencies that are linked only into tests and macros.
 const NOT_LINKED: [&str; 2] = ["getopts", "rustc_literal_escaper"];
 /// The HTML escapes in the pages.
@@ -83,7 +84,7 @@ fn versions() -> Result<BTreeMap<String, String>> {
         let described = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
         let mut sources = described.split(SOURCES).skip(1);
         found.extend(sources.find_map(|source| {
-            let (dir, _) = source.split_once('/')?;
+            let dir = source.split('/').nth(1)?;
             let mut dashes = dir.match_indices('-');
             let is_version = |at: usize| dir[at + 1..].starts_with(|c: char| c.is_ascii_digit());
             let (at, _) = dashes.find(|(at, _)| is_version(*at))?;

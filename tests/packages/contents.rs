@@ -229,9 +229,12 @@ fn parts_of_the_standard_library() -> BTreeSet<String> {
     let program = std::fs::read(env!("CARGO_BIN_EXE_aspen-node")).unwrap();
     let program = String::from_utf8_lossy(&program);
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.+".contains(c);
-    let directories = program.split("/rust/deps/").skip(1);
+    let sources = program.split("/cargo/registry/").skip(1);
+    let sources = sources.filter_map(|rest| rest.split_once('/'));
+    // Our own dependencies are in `src`, and those of the standard library in a directory named by a hash.
+    let directories = sources.filter(|(registry, _)| *registry != "src");
     directories
-        .map(|rest| rest.chars().take_while(|c| is_name(*c)).collect())
+        .map(|(_, rest)| rest.chars().take_while(|c| is_name(*c)).collect())
         .collect()
 }
 
