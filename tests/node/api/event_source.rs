@@ -24,8 +24,8 @@ fn tools() -> PathBuf {
 fn npm_client(package: &str, url: &str, output: &Path) -> Child {
     let mut node = Command::new(tools().join("bin/node"));
     node.arg(common::paths::repository().join("tests/node/api/event_source.cjs"));
-    node.arg(tools().join("node_modules").join(package))
-        .arg(url);
+    node.env("NODE_PATH", tools().join("node_modules"));
+    node.args([package, url]);
     node.stdin(Stdio::piped())
         .stdout(std::fs::File::create(output).unwrap())
         .spawn()
