@@ -86,7 +86,7 @@ impl Loader<'_> {
             .and(command_line.legacy);
         legacy.skipped = skipped;
         legacy.lowered_heartbeat = fit_heartbeat(&mut given);
-        let mut merged = fragments::merge(&given, environment.members_origin.is_some());
+        let mut merged = Merged::of(&given, environment.members_origin.is_some());
         // The one default that depends on another value.
         let id = merged
             .figment()

@@ -3,7 +3,7 @@
 use figment::value::{Dict, Value};
 use figment::{Figment, Provider};
 
-use super::sources::fragments::{Fragment, Origin};
+use super::sources::fragments::{ConfigSource, Fragment, Origin, is_member};
 
 /// figment's own lookups and merges copy all values each time, which takes seconds with thousands of
 /// clients. So the values are merged in halves, and copied once for all lookups.
@@ -14,9 +14,17 @@ pub(crate) struct Merged {
 }
 
 impl Merged {
-    /// A later fragment overrides an earlier one.
-    pub(crate) fn of(fragments: &[&Fragment]) -> Self {
-        Self::new(merge(fragments))
+    /// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
+    /// `replaces_members` is true, the environment sets the whole table of members, and the members in
+    /// the file are left out.
+    pub(super) fn of(given: &[Fragment], replaces_members: bool) -> Self {
+        let is_replaced = |fragment: &Fragment| {
+            let in_file = matches!(fragment.origin, Origin::File { .. });
+            replaces_members && in_file && is_member(&fragment.path)
+        };
+        let defaults = ConfigSource::defaults().fragments;
+        let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
+        Self::new(merge(&Vec::from_iter(all)))
     }
 
     fn new(figment: Figment) -> Self {

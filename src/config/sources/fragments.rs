@@ -16,7 +16,6 @@ use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
 use crate::config::keys::value_types::{Diagnostic, Raw, Reading, SettingKind};
 use crate::config::legacy::LegacySettings;
-use crate::config::merged::Merged;
 use crate::input::words::{self, ParseError};
 
 /// The path of the table of members. One environment variable can set the whole table.
@@ -368,21 +367,8 @@ pub(crate) fn effective(given: &[Fragment]) -> impl Iterator<Item = &Fragment> {
     given.iter().enumerate().filter(is_last).map(|(_, it)| it)
 }
 
-/// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
-/// `replaces_members` is true, the environment sets the whole table of members, and the members in
-/// the file are left out.
-pub(crate) fn merge(given: &[Fragment], replaces_members: bool) -> Merged {
-    let is_replaced = |fragment: &Fragment| {
-        let in_file = matches!(fragment.origin, Origin::File { .. });
-        replaces_members && in_file && is_member(&fragment.path)
-    };
-    let defaults = ConfigSource::defaults().fragments;
-    let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
-    Merged::of(&Vec::from_iter(all))
-}
-
 /// Whether a path is inside the table of members.
-fn is_member(path: &str) -> bool {
+pub(crate) fn is_member(path: &str) -> bool {
     path.strip_prefix(MEMBERS)
         .is_some_and(|rest| rest.starts_with('.'))
 }

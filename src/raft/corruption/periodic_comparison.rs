@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::protocol::peer::{Call, Comparison, DigestReply, PeerResponse};
 use crate::raft::context::Context;
-use crate::raft::liveness::leadership_transfer::is_leader;
+use crate::raft::liveness::observe::is_leader;
 use crate::raft::storage::digest_at_index::Digests;
 use crate::raft::types::addresses;
 use crate::store::StorageError;

@@ -143,7 +143,8 @@ mod tests {
             (13, 12, 2, 4),
             (13, 13, 0, 4),
             (13, 13, 0, 4),
-            (13, 13, 0, 2),
+            // The completed wait of 4 s is remembered, but only as `SLOWEST_SYNC`.
+            (13, 13, 0, 3),
         ] {
             wait.advance(Work { asked, done }, Duration::from_secs(2));
             let seconds = (wait.current.as_secs(), wait.longest().as_secs());

@@ -20,8 +20,8 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 
-use super::leadership_transfer::{is_leader, known_leader};
-use super::observe;
+use super::leadership_transfer::known_leader;
+use super::observe::{self, is_leader};
 use super::progress::can_store;
 use super::vote_lease::VoteLease;
 use crate::raft::context::Context;

@@ -40,12 +40,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// then the others have elected another, if they can.
 const LEADER_EXPIRY_TIMEOUTS: u32 = 2;
 
-/// Whether this node is in the leader state. It may have lost its majority: see
-/// [`time_without_majority`].
-pub(crate) fn is_leader(raft: &Raft) -> bool {
-    raft.server_metrics().borrow_watched().state == ServerState::Leader
-}
-
 /// The current metrics, if this node is the leader.
 pub(crate) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, CommandRefusal> {
     let metrics = raft.metrics().borrow_watched().clone();

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics};
+use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics, ServerState};
 use tokio::time::timeout;
 
-use super::leadership_transfer::is_leader;
 use super::progress::{ClusterProgress, Peer};
 use crate::protocol::peer::{PeerResponse, encode};
 use crate::protocol::report::{Report, SpaceLevel};
 use crate::raft::context::Context;
 use crate::raft::network::grpc;
+use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::{PRE_VOTE_TIME, stall_timeout};
 use crate::raft::types::{RaftLogId, Types};
 
@@ -41,6 +41,11 @@ pub(crate) fn progress(context: &Context) -> ClusterProgress {
         cannot_replicate: context.peers.replication_stall().is_some(),
         others: others.collect(),
     }
+}
+
+/// Whether this node is in the leader state. It may have lost its majority.
+pub(crate) fn is_leader(raft: &Raft) -> bool {
+    raft.server_metrics().borrow_watched().state == ServerState::Leader
 }
 
 /// The last entry that member `id` is known to have; only the leader knows it.

@@ -14,8 +14,8 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::leadership_transfer::{is_leader, is_quorum};
-use super::observe;
+use super::leadership_transfer::is_quorum;
+use super::observe::{self, is_leader};
 use super::progress::can_store;
 use crate::model::entry::Vote;
 use crate::raft::context::Context;

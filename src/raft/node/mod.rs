@@ -46,7 +46,7 @@ use super::disk::vote_durability::Votes;
 use super::disk::write_gate::WriteGate;
 use super::identity::{accidental_cluster, records};
 use super::liveness::disk_stall::{self, StallMonitor};
-use super::liveness::leadership_transfer::is_leader;
+use super::liveness::observe::is_leader;
 use super::liveness::own_lag::OwnLag;
 use super::liveness::vote_lease::VoteLease;
 use super::membership::compare_settings::SettingsComparison;
