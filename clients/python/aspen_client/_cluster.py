@@ -11,7 +11,8 @@ the same for `Client`, whose cluster blocks, and for `AsyncClient`, whose cluste
 
 import copy
 import json
-import uuid
+import secrets
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
@@ -289,12 +290,20 @@ def encode(method: str, target: str, body: object = None) -> Request:
     headers = {}
     payload = b""
     if method != "GET":
-        headers["Idempotency-Key"] = f'"{uuid.uuid4()}"'
+        headers["Idempotency-Key"] = f'"{_idempotency_key()}"'
     if body is not None:
         payload = json.dumps(body, ensure_ascii=False).encode()
         headers["Content-Type"] = "application/json"
         headers["Content-Length"] = str(len(payload))
     return Request(method, target, headers, payload)
+
+
+def _idempotency_key() -> str:
+    """Begins with the time, because a node stores keys in order faster than random ones.
+
+    The rest comes from the operating system, so a forked child repeats none.
+    """
+    return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(16)}"
 
 
 def _decode(url: str, request: Request, raw: RawResponse) -> Response:

@@ -3,6 +3,7 @@
 import os
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -89,6 +90,21 @@ class Keys(WithClient):
         with self.assertRaises(Refused) as raised:
             self.client.put("k", "v" * (17 << 20))
         self.assertEqual(raised.exception.code, "body_too_large")
+
+    def test_an_idempotency_key_is_the_time_and_a_random_number(self):
+        def rule(request, forward):
+            if request.command == "PUT":
+                names.append(request.headers["Idempotency-Key"])
+            return forward()
+
+        names = []
+        client = Proxy(self, self.node, rule).client
+        with mock.patch.object(time, "time_ns", return_value=0xABC * 10**6):
+            for _ in range(2):
+                client.put("k", "v")
+        self.assertEqual(len(set(names)), 2)
+        for name in names:
+            self.assertRegex(name, '^"000000000abc[0-9a-f]{32}"$')
 
     def test_none_is_no_prefix(self):
         for call in (self.client.count, self.client.snapshot, self.client.watch):
