@@ -1,6 +1,19 @@
-"""A client for the Aspen key-value store. Begin with `Client` or `AsyncClient`.
+"""A client for the Aspen key-value store.
 
-Only the names below are public.
+    from aspen_client import Batch, Client
+
+    client = Client("http://db1:8080,http://db2:8080,http://db3:8080")
+    client.put("config/color", "green")
+    print(client.get("config/color"))
+
+    with client.mirror("config/") as mirror:  # a local copy that stays up to date
+        print(mirror.current["config/color"])
+
+    with client.lock("locks/report") as lock:
+        lock.commit(Batch().put("report", "done"))  # only while the lock is held
+
+`python3 -m pydoc aspen_client.Client` describes every call. `AsyncClient` is the same
+for asyncio, and every error is an `AspenError`. Only the names below are public.
 """
 
 from ._async_client import AsyncClient
@@ -15,9 +28,9 @@ from ._errors import (
     Refused,
     Unavailable,
 )
-from ._listing import Snapshot
 from ._lock import AsyncLock, Lock
 from ._mirror import AsyncMirror, Mirror
+from ._snapshot import Snapshot
 from ._watch import AsyncWatch, Watch, Write
 
 __all__ = [

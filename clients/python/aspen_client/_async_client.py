@@ -13,10 +13,11 @@ from . import _keys
 from ._batch import Batch
 from ._errors import Conflict
 from ._keys import Expect
-from ._listing import AsyncListing, Snapshot, snapshot, text
+from ._listing import AsyncListing, Listing, text
 from ._lock import AsyncLock, acquire
 from ._mirror import AsyncMirror
 from ._settings import read_settings
+from ._snapshot import Snapshot
 from ._watch import AsyncWatch, Cursor, Write
 
 T = TypeVar("T")
@@ -59,9 +60,9 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
     async def __aexit__(self, *exception: object) -> None:
         await self.close()
 
-    async def get(self, key: str) -> str | None:
+    async def get(self, key: str, *, stale: bool = False) -> str | None:
         """Returns the value, or None if the key does not exist."""
-        return await _keys.get(self._cluster, key)
+        return await _keys.get(self._cluster, key, stale)
 
     async def put(
         self,
@@ -92,13 +93,15 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
         """Returns the number of keys with this prefix."""
         return await _keys.count(self._cluster, prefix)
 
-    def list(self, prefix: str = "") -> AsyncIterator[tuple[str, str]]:
+    def list(
+        self, prefix: str = "", *, stale: bool = False
+    ) -> AsyncIterator[tuple[str, str]]:
         """Yields keys and values in order, for `async for`. See `Client.list`."""
-        return AsyncListing(self._cluster, prefix)
+        return AsyncListing(Listing(self._cluster, prefix, stale))
 
-    async def snapshot(self, prefix: str = "") -> Snapshot:
+    async def snapshot(self, prefix: str = "", *, stale: bool = False) -> Snapshot:
         """Returns all keys with this prefix, as they were at one moment."""
-        return await snapshot(self._cluster, prefix)
+        return await Listing(self._cluster, prefix, stale).snapshot()
 
     def watch(self, prefix: str = "", *, after: int | None = None) -> PendingWatch:
         """Follows the keys with this prefix, from the index `after` or from now on.
@@ -115,16 +118,18 @@ class AsyncClient(AbstractAsyncContextManager["AsyncClient"]):
     async def _watch(self, keys: dict[str, str], after: int | None) -> AsyncWatch:
         return AsyncWatch(await Cursor.open(self._cluster, keys, after))
 
-    def mirror(self, prefix: str = "") -> PendingContext[AsyncMirror]:
+    def mirror(
+        self, prefix: str = "", *, stale: bool = False
+    ) -> PendingContext[AsyncMirror]:
         """Reads the keys with this prefix, and keeps that copy up to date.
 
         Use the result in `async with`, or await it for an `AsyncMirror`.
         """
-        return PendingContext(self._mirror(prefix))
+        listing = Listing(self._cluster, prefix, stale, may_queue=False)
+        return PendingContext(self._mirror(listing))
 
-    async def _mirror(self, prefix: str) -> AsyncMirror:
-        keys = await snapshot(self._cluster, prefix, may_queue=False)
-        return AsyncMirror(self._cluster, prefix, keys)
+    async def _mirror(self, listing: Listing) -> AsyncMirror:
+        return AsyncMirror(listing, await listing.snapshot())
 
     def lock(self, key: str, *, ttl: int = 15) -> PendingContext[AsyncLock]:
         """Acquires a lock, waiting for as long as someone else holds it.

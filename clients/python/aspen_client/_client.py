@@ -12,18 +12,22 @@ from ._batch import Batch
 from ._blocking import BlockingCluster, run
 from ._errors import Conflict
 from ._keys import Expect
-from ._listing import Snapshot, page, pairs, snapshot, text
+from ._listing import Listing, pairs, text
 from ._lock import Lock, acquire
 from ._mirror import Mirror
 from ._settings import read_settings
+from ._snapshot import Snapshot
 from ._watch import Cursor, Watch
 
 
 class Client(AbstractContextManager["Client"]):
     """A client of one cluster. Threads can share it, and it works after a fork.
 
-    Reads are linearizable. A request that fails on one node goes to the next, and a
-    write is applied at most once. Failures raise a subclass of `AspenError`.
+    A request that fails on one node goes to the next, and a write is applied at most
+    once. Failures raise a subclass of `AspenError`.
+
+    Reads are linearizable. With `stale=True`, they return one node's data, however old
+    it is, and need no quorum.
     """
 
     def __init__(
@@ -55,9 +59,9 @@ class Client(AbstractContextManager["Client"]):
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def get(self, key: str) -> str | None:
+    def get(self, key: str, *, stale: bool = False) -> str | None:
         """Returns the value, or None if the key does not exist."""
-        return run(_keys.get(self._cluster, key))
+        return run(_keys.get(self._cluster, key, stale))
 
     def put(
         self,
@@ -98,21 +102,24 @@ class Client(AbstractContextManager["Client"]):
         """Returns the number of keys with this prefix."""
         return run(_keys.count(self._cluster, prefix))
 
-    def list(self, prefix: str = "") -> Iterator[tuple[str, str]]:
+    def list(
+        self, prefix: str = "", *, stale: bool = False
+    ) -> Iterator[tuple[str, str]]:
         """Yields keys and values in order, reading one page at a time.
 
         The pages are of different moments. Use `snapshot` if keys belong together.
         """
+        listing = Listing(self._cluster, prefix, stale)
         after = None
         while True:
-            response = run(page(self._cluster, prefix, after))
+            response = run(listing.page(after))
             yield from pairs(response)
             if (after := response.body["next"]) is None:
                 return
 
-    def snapshot(self, prefix: str = "") -> Snapshot:
+    def snapshot(self, prefix: str = "", *, stale: bool = False) -> Snapshot:
         """Returns all keys with this prefix, as they were at one moment."""
-        return run(snapshot(self._cluster, prefix))
+        return run(Listing(self._cluster, prefix, stale).snapshot())
 
     def watch(self, prefix: str = "", *, after: int | None = None) -> Watch:
         """Follows the keys with this prefix, from the index `after` or from now on."""
@@ -122,9 +129,14 @@ class Client(AbstractContextManager["Client"]):
         """Like `watch`, for a single key."""
         return Watch(run(Cursor.open(self._cluster, {"key": text(key)}, after)))
 
-    def mirror(self, prefix: str = "") -> Mirror:
-        """Reads the keys with this prefix, and keeps that copy up to date."""
-        return Mirror(self._cluster, prefix, self.snapshot(prefix))
+    def mirror(self, prefix: str = "", *, stale: bool = False) -> Mirror:
+        """Reads the keys with this prefix, and keeps that copy up to date.
+
+        With `stale=True`, the mirror begins with one node's data, and catches up as soon
+        as the cluster has a quorum.
+        """
+        listing = Listing(self._cluster, prefix, stale)
+        return Mirror(listing, run(listing.snapshot()))
 
     def lock(self, key: str, *, ttl: int = 15) -> Lock:
         """Acquires a lock, waiting for as long as someone else holds it.

@@ -16,7 +16,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NoReturn
 
 from ._clock import Deadline
 from ._endpoint import Endpoint, RawResponse, Request
@@ -304,6 +304,11 @@ def _idempotency_key() -> str:
     The rest comes from the operating system, so a forked child repeats none.
     """
     return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(16)}"
+
+
+def give_up(error: AspenError) -> NoReturn:
+    """An `on_failure` that ends a request after one round."""
+    raise error
 
 
 def _decode(url: str, request: Request, raw: RawResponse) -> Response:

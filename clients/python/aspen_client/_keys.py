@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 from ._batch import Batch
 from ._cluster import Cluster
 from ._errors import Conflict
-from ._listing import key_path, text
+from ._listing import STALE, key_path, text
 
 # Seconds. After a conflict, `update` pauses for a random part of a doubling limit.
 FIRST_BACKOFF = 0.005
@@ -21,8 +21,9 @@ class Expect(enum.Enum):
     ANYTHING = enum.auto()
 
 
-async def get(cluster: Cluster, key: str) -> str | None:
-    return (await cluster.call("GET", key_path(key))).body.get("value")
+async def get(cluster: Cluster, key: str, stale: bool) -> str | None:
+    target = f"{key_path(key)}?{STALE}" if stale else key_path(key)
+    return (await cluster.call("GET", target)).body.get("value")
 
 
 async def put(

@@ -1,44 +1,23 @@
 """Reads one key, or all keys with a prefix."""
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from operator import itemgetter
 from urllib.parse import quote, urlencode
 
-from ._cluster import PAUSE, Cluster, OnFailure, Response
-from ._errors import HistoryGone
+from ._clock import Deadline
+from ._cluster import PAUSE, Cluster, OnFailure, Response, give_up
+from ._errors import AspenError, HistoryGone, Unavailable
+from ._snapshot import Snapshot
 from ._watch import Cursor
 
 # The most that a node allows.
 PAGE_PAIRS = 1000
 # Seconds between two requests to a node that has not applied the last page's index.
 CATCH_UP_PAUSE = 0.02
-
-
-class Snapshot(Mapping[str, str]):
-    """The keys with a prefix, as they were at one moment: a read-only dictionary.
-
-    index: the position of that moment in the Raft log. A watch can begin `after` it.
-    """
-
-    index: int
-    # The client's count of interruptions when the keys were listed.
-    _interruptions = 0
-
-    def __init__(self, values: dict[str, str], index: int) -> None:
-        self._values = values
-        self.index = index
-
-    def __getitem__(self, key: str) -> str:
-        return self._values[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._values))
-
-    def __len__(self) -> int:
-        return len(self._values)
-
-    def __repr__(self) -> str:
-        return f"Snapshot({dict(self)!r}, index={self.index})"
+# Asks for the data that a node has, which needs no quorum.
+STALE = "consistency=stale"
 
 
 def text(key: object) -> str:
@@ -55,31 +34,79 @@ def key_path(key: str) -> str:
     return "/api/kv/" + quote(key, safe="")
 
 
-async def page(
-    cluster: Cluster,
-    prefix: str,
-    after: str | None,
-    on_failure: OnFailure | None = None,
-    *,
-    may_queue: bool = True,
-) -> Response:
-    query = {"prefix": text(prefix), "limit": PAGE_PAIRS}
-    if after is not None:
-        query["after"] = after
-    target = "/api/kv?" + urlencode(query)
-    return await cluster.call("GET", target, None, on_failure, may_queue=may_queue)
+@dataclass(frozen=True)
+class Listing:
+    """Which keys to read, and how. The last two fields are for `Cluster.call`."""
+
+    cluster: Cluster
+    prefix: str
+    stale: bool = False
+    on_failure: OnFailure | None = None
+    may_queue: bool = True
+
+    async def page(self, after: str | None) -> Response:
+        query = {"prefix": text(self.prefix), "limit": PAGE_PAIRS}
+        if after is not None:
+            query["after"] = after
+        target = "/api/kv?" + urlencode(query) + (f"&{STALE}" if self.stale else "")
+        return await self.cluster.call(
+            "GET", target, None, self.on_failure, may_queue=self.may_queue
+        )
+
+    async def snapshot(self) -> Snapshot:
+        """Each page is of its own moment. The writes in between bring all to the last.
+
+        Without a quorum, a node may refuse to tell these writes. But then no node gets
+        new ones, so the pages of the next try are of one moment if one node serves all.
+        """
+        deadline = self.cluster.deadline()
+        while True:
+            values, indexes, interruptions = await self._read_pages()
+            try:
+                keys = Snapshot(values, await self._catch_up(values, indexes))
+            except AspenError as error:
+                lacks_quorum = self.stale and isinstance(error, Unavailable)
+                may_pass = lacks_quorum or isinstance(error, HistoryGone)
+                if not may_pass or deadline.left() <= PAUSE:
+                    raise
+            else:
+                keys._interruptions = interruptions
+                return keys
+            await self.cluster.sleep(PAUSE)
+
+    async def _read_pages(self) -> tuple[dict[str, str], list[int], int]:
+        response = await self.page(None)
+        interruptions = self.cluster.observed.interruptions
+        values, indexes = dict(pairs(response)), [response.index]
+        while (after := response.body["next"]) is not None:
+            response = await self.page(after)
+            values.update(pairs(response))
+            indexes.append(response.index)
+        return values, indexes, interruptions
+
+    async def _catch_up(self, values: dict[str, str], indexes: list[int]) -> int:
+        """Applies writes to `values`, and returns the index that it has reached."""
+        cursor = Cursor(self.cluster, {"prefix": self.prefix}, min(indexes))
+        deadline, on_failure = self.cluster.deadline(), self.on_failure
+        if self.stale:  # Leaves time for the next try.
+            deadline, on_failure = Deadline(self.cluster.timeout / 2), give_up
+        while (reached := cursor.after) < max(indexes):
+            for write in await cursor.fetch(0, deadline, on_failure):
+                write._apply_to(values)
+            if cursor.after == reached:
+                await self.cluster.sleep(CATCH_UP_PAUSE)
+        return reached
 
 
 def pairs(page: Response) -> Iterator[tuple[str, str]]:
-    return ((pair["key"], pair["value"]) for pair in page.body["pairs"])
+    return map(itemgetter("key", "value"), page.body["pairs"])
 
 
 class AsyncListing(AsyncIterator[tuple[str, str]]):
     """After a cancelled wait, a generator would end as if there were no more keys."""
 
-    def __init__(self, cluster: Cluster, prefix: str) -> None:
-        self._cluster = cluster
-        self._prefix = prefix
+    def __init__(self, listing: Listing) -> None:
+        self._listing = listing
         self._pending: deque[tuple[str, str]] = deque()
         self._after: str | None = None
         self._has_more = True
@@ -87,7 +114,7 @@ class AsyncListing(AsyncIterator[tuple[str, str]]):
     async def __anext__(self) -> tuple[str, str]:
         while self._has_more and not self._pending:
             after = self._after
-            response = await page(self._cluster, self._prefix, after)
+            response = await self._listing.page(after)
             # Another task may have read this page meanwhile.
             if self._has_more and self._after == after:
                 self._pending.extend(pairs(response))
@@ -100,47 +127,3 @@ class AsyncListing(AsyncIterator[tuple[str, str]]):
     async def aclose(self) -> None:
         self._has_more = False
         self._pending.clear()
-
-
-async def snapshot(
-    cluster: Cluster,
-    prefix: str,
-    on_failure: OnFailure | None = None,
-    *,
-    may_queue: bool = True,
-) -> Snapshot:
-    deadline = cluster.deadline()
-    while True:
-        try:
-            return await _read_and_catch_up(cluster, prefix, on_failure, may_queue)
-        except HistoryGone:
-            if deadline.left() <= PAUSE:
-                raise
-        await cluster.sleep(PAUSE)
-
-
-async def _read_and_catch_up(
-    cluster: Cluster, prefix: str, on_failure: OnFailure | None, may_queue: bool
-) -> Snapshot:
-    """Each page is of its own moment. The writes in between bring all to the last."""
-    values: dict[str, str] = {}
-    indexes = []
-    after = None
-    while True:
-        response = await page(cluster, prefix, after, on_failure, may_queue=may_queue)
-        if after is None:
-            interruptions = cluster.observed.interruptions
-        values.update(pairs(response))
-        indexes.append(response.index)
-        if (after := response.body["next"]) is None:
-            break
-    cursor = Cursor(cluster, {"prefix": prefix}, min(indexes))
-    deadline = cluster.deadline()
-    while (reached := cursor.after) < max(indexes):
-        for write in await cursor.fetch(0, deadline, on_failure):
-            write._apply_to(values)
-        if cursor.after == reached:
-            await cluster.sleep(CATCH_UP_PAUSE)
-    keys = Snapshot(values, reached)
-    keys._interruptions = interruptions
-    return keys

@@ -3,6 +3,10 @@
 A fork leaves that thread behind, and that task stops with its event loop. The next use
 of the mirror then starts a successor, which reads the keys again. Where a thread
 is not safe, readers keep the copy up to date themselves.
+
+Stale keys may be of a cluster that is restored from a backup before it has a quorum
+again, and then uses the same indexes for other writes. So a mirror that begins with them
+reads the keys again too, instead of watching from their index.
 """
 
 from __future__ import annotations
@@ -12,14 +16,14 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import NoReturn
 
 from ._blocking import run
 from ._clock import Deadline
-from ._cluster import Cluster, Job
+from ._cluster import Cluster, Job, give_up
 from ._errors import AspenError, HistoryGone, Unavailable
-from ._listing import Snapshot, snapshot
+from ._listing import Listing
 from ._process import Process, this_process, threads_are_safe
+from ._snapshot import Snapshot
 from ._watch import POLL_SECONDS, Cursor
 
 # Seconds between attempts after an error.
@@ -71,14 +75,10 @@ class Follower:
 
     async def refresh(self) -> None:
         """Takes the place of a job: reads the keys if that is due, in one round."""
-
-        def give_up(error: AspenError) -> NoReturn:
-            raise error
-
         if self._next_refresh.has_passed():
             try:
-                latest = await snapshot(self._cluster, self._prefix, give_up)
-                self._publish(self._unless_same(latest))
+                listing = Listing(self._cluster, self._prefix, on_failure=give_up)
+                self._publish(self._unless_same(await listing.snapshot()))
                 self._next_refresh = Deadline(POLL_SECONDS)
             except AspenError as error:
                 self._report(error)
@@ -117,14 +117,15 @@ class Follower:
             await changed.wait(seconds)
 
     async def _follow(self, is_behind: bool) -> None:
+        listing = Listing(
+            self._cluster, self._prefix, on_failure=self._report, may_queue=False
+        )
         cursor = None if is_behind else self._cursor_at(self.current)
         interruptions = self.current._interruptions
         while not self._closed.is_set():
             try:
                 if cursor is None:
-                    latest = await snapshot(
-                        self._cluster, self._prefix, self._report, may_queue=False
-                    )
+                    latest = await listing.snapshot()
                     cursor = self._cursor_at(latest)
                     interruptions = latest._interruptions
                     if is_behind:
@@ -146,7 +147,7 @@ class Follower:
 
     def _unless_same(self, latest: Snapshot) -> Snapshot:
         """Reading the keys again is no change."""
-        return self.current if latest._values == self.current._values else latest
+        return self.current if latest._as_dict() == self.current._as_dict() else latest
 
     def _cursor_at(self, keys: Snapshot) -> Cursor:
         return Cursor(self._cluster, {"prefix": self._prefix}, keys.index)
@@ -154,12 +155,7 @@ class Follower:
     async def _with_next_writes(self, cursor: Cursor) -> Snapshot:
         wait = 0 if self.error else POLL_SECONDS
         writes = await cursor.fetch(wait, on_failure=self._report)
-        if not writes:
-            return self.current
-        values = self.current._values.copy()
-        for write in writes:
-            write._apply_to(values)
-        return Snapshot(values, writes[-1].index)
+        return self.current._after(writes) if writes else self.current
 
     def _publish(self, latest: Snapshot) -> None:
         if not self._closed.is_set():
@@ -191,11 +187,15 @@ def not_caught_up() -> AspenError:
 
 
 class BaseMirror:
-    def __init__(self, cluster: Cluster, prefix: str, current: Snapshot) -> None:
+    def __init__(self, listing: Listing, current: Snapshot) -> None:
         self._is_closed = False
-        self._follower = Follower(cluster, prefix, current)
+        self._follower = Follower(listing.cluster, listing.prefix, current)
+        if listing.stale:
+            self._follower.error = Unavailable(
+                "the mirror began with one node's data, and has not caught up yet"
+            )
         if threads_are_safe():
-            self._follower.start()
+            self._follower.start(is_behind=listing.stale)
 
     def _running_follower(self) -> Follower:
         follower = self._follower
@@ -243,7 +243,7 @@ class Mirror(BaseMirror, AbstractContextManager["Mirror"]):
         """Why `current` may be out of date, or None while the mirror follows.
 
         This is set as soon as every endpoint has failed once, or after 10 seconds
-        without a response.
+        without a response. With `stale=True`, it is set until the mirror has caught up.
         """
         follower = self._follower_for_reading()
         return follower.error if self._is_closed else follower.why_stale()

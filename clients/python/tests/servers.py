@@ -1,4 +1,4 @@
-"""A real node, and a proxy that injects faults in front of it."""
+"""Real nodes, and a proxy that injects faults in front of one."""
 
 import atexit
 import functools
@@ -46,7 +46,7 @@ def _reserve(add_cleanup):
 class Node:
     """Runs $NODE_PROGRAM, or the debug build, until all tests have ended."""
 
-    def __init__(self, token, records):
+    def __init__(self, token=None, records=None):
         self.env = {"ASPEN_TEST_MAX_RECORDS": str(records)} if records else {}
         cleanups = ExitStack()
         atexit.register(cleanups.close)
@@ -54,24 +54,32 @@ class Node:
         self.dir = Path(tempfile.mkdtemp())
         cleanups.callback(shutil.rmtree, self.dir)
         self.address = _reserve(cleanups.callback)
-        config = f"[http]\nlisten = '{self.address}'\n"
-        config += f"token = '{token}'\n" if token else ""
-        config += f"[cluster]\npeer_listen = '{_reserve(cleanups.callback)}'\n"
-        config += "[log]\nfilter = 'error'\n"
-        (self.dir / "config.toml").write_text(config)
+        self.peer_address = _reserve(cleanups.callback)
+        self.config = f"[http]\nlisten = '{self.address}'\n"
+        self.config += f"token = '{token}'\n" if token else ""
+        self.config += f"[cluster]\npeer_listen = '{self.peer_address}'\n"
+        self.config += "[log]\nfilter = 'error'\n"
         self.own_client = Client(self.address, token=token, timeout=LONG)
-        self.start()
+        self.process = None
         cleanups.callback(self.stop)
 
+    def launch(self):
+        """Starts the node unless it runs, and does not wait for it."""
+        if self.process is None:
+            (self.dir / "config.toml").write_text(self.config)
+            program = Path(os.environ.get("NODE_PROGRAM", BUILT_NODE)).resolve()
+            command = [program, "--config", "config.toml", "--data-dir", "data"]
+            self.process = subprocess.Popen(command, cwd=self.dir, env=self.env)
+
     def start(self):
-        program = Path(os.environ.get("NODE_PROGRAM", BUILT_NODE)).resolve()
-        command = [program, "--config", "config.toml", "--data-dir", "data"]
-        self.process = subprocess.Popen(command, cwd=self.dir, env=self.env)
+        self.launch()
         self.own_client.count()
 
     def stop(self):
-        self.process.terminate()
-        self.process.wait()
+        if self.process:
+            self.process.terminate()
+            self.process.wait()
+            self.process = None
 
 
 # Tests share their nodes, because a new node waits 2 s for former members.
@@ -84,12 +92,24 @@ def empty_node(test, token=None, records=None):
     With `records`, the node remembers only so many idempotent writes.
     """
     node = _shared_node(token, records)
-    if node.process.poll() is not None:
-        node.start()
+    node.start()
     for key in node.own_client.snapshot():
         node.own_client.delete(key)
     node.client = test.connect(node.address, token=token, timeout=LONG)
     return node
+
+
+@functools.cache
+def three_nodes():
+    """The members of one cluster. The caller launches them."""
+    nodes = dict(enumerate([Node(), Node(), Node()], 1))
+    members = "[cluster.initial_members]\n" + "".join(
+        f"{number} = {{ peer = '{node.peer_address}', http = '{node.address}' }}\n"
+        for number, node in nodes.items()
+    )
+    for number, node in nodes.items():
+        node.config += f"[node]\nid = {number}\n{members}"
+    return list(nodes.values())
 
 
 class Proxy(http.server.ThreadingHTTPServer):
@@ -98,8 +118,10 @@ class Proxy(http.server.ThreadingHTTPServer):
     The rule returns a status, headers and a body, or None to drop the connection.
     """
 
-    def __init__(self, test, node, rule=lambda request, forward: forward()):
+    def __init__(self, test, node, rule=lambda request, forward: forward(), tls=None):
         super().__init__(("127.0.0.1", 0), Handler)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.node = node
         self.rule = rule
         self.connections = set()

@@ -1,12 +1,13 @@
 """Listings, watches and mirrors."""
 
+import random
 import threading
 import time
-from unittest import mock
+from unittest import TestCase, mock
 
-from aspen_client import Batch, HistoryGone, Unavailable, Write
+from aspen_client import Batch, HistoryGone, Snapshot, Unavailable, Write
 from both_clients import WithAsyncClient, WithClient
-from servers import GONE, LONG, Proxy, empty_node
+from servers import GONE, LONG, Proxy, empty_node, until
 
 
 class Watches(WithClient):
@@ -25,8 +26,24 @@ class Watches(WithClient):
 
         client = Proxy(self, self.node, write_first).client
         self.assertEqual(len({value for _, value in client.list()}), 3)
-        snapshot = client.snapshot()
-        self.assertEqual(snapshot, dict.fromkeys("abc", snapshot["a"]))
+        for stale in (False, True):
+            snapshot = client.snapshot(stale=stale)
+            self.assertEqual(snapshot, dict.fromkeys("abc", snapshot["a"]))
+
+    def test_a_stale_mirror_has_an_error_until_a_quorum_has_confirmed_its_keys(self):
+        def rule(request, forward):
+            if "consistency=stale" not in request.path:
+                has_quorum.wait()
+            return forward()
+
+        has_quorum = threading.Event()
+        self.addCleanup(has_quorum.set)
+        with Proxy(self, self.node, rule).client.mirror(stale=True) as mirror:
+            first = mirror.current
+            self.assertIsInstance(mirror.error, Unavailable)
+            has_quorum.set()
+            until(lambda: mirror.error is None)
+            self.assertIs(mirror.current, first)
 
     def test_a_watch_yields_each_write_whole_and_once_across_a_restart(self):
         self.client.put("p/old", "0")
@@ -80,6 +97,35 @@ class Watches(WithClient):
     def test_a_mirror_that_has_long_had_no_response_says_so(self):
         with self.client.mirror() as mirror:
             self.assertIsInstance(mirror.error, Unavailable)
+
+
+class Snapshots(TestCase):
+    def test_each_snapshot_of_a_mirror_keeps_its_keys(self):
+        choices = random.Random(1)
+        keys = [str(number) for number in range(100)]
+        history = [(Snapshot({}, 0), {})]
+        for index in range(1, 400):
+            snapshot, values = history[-1]
+            writes = [
+                Write(index, {choices.choice(keys): choices.choice([None, "", "v"])})
+                for _ in range(choices.choice([1, 1, 1, 2, 9]))
+            ]
+            for write in writes:
+                values = values | write.changes
+            values = {key: value for key, value in values.items() if value is not None}
+            history.append((snapshot._after(writes), values))
+        for index, (snapshot, values) in enumerate(history):
+            self.assertEqual(list(snapshot.items()), sorted(values.items()))
+            self.assertEqual((len(snapshot), snapshot.index), (len(values), index))
+            self.assertEqual(list(map(snapshot.get, keys)), list(map(values.get, keys)))
+
+    def test_changes_to_a_mirror_seldom_copy_all_keys(self):
+        snapshot = Snapshot(dict.fromkeys(map(str, range(10_000)), ""), 0)
+        copies = 0
+        for index in range(1000):
+            earlier, snapshot = snapshot, snapshot._after([Write(1, {str(index): "v"})])
+            copies += snapshot._shared is not earlier._shared
+        self.assertIn(copies, range(1, 10))
 
 
 class AsyncWatches(WithAsyncClient, Watches):
