@@ -7,6 +7,15 @@ use common::paths::{node_program, repository};
 use common::previous_release::previous_release;
 use common::python;
 
+/// Runs the tests in a directory, except one that requires `AsyncClient` to fail without aiohttp.
+const RUN_TESTS: &str = "
+import sys, unittest
+sys.path.insert(0, sys.argv[1])
+from test_asyncio import Interface
+del Interface.test_only_the_async_client_needs_aiohttp
+unittest.main(None, argv=['unittest', 'discover', '-s', sys.argv[1]])
+";
+
 /// The previous release's `clients/python`.
 fn previous_library() -> Option<PathBuf> {
     let library = previous_release()?.with_file_name("python");
@@ -16,7 +25,7 @@ fn previous_library() -> Option<PathBuf> {
 /// Runs the tests of the `previous` library against this node, and lets them import `library`.
 fn run_tests_of(previous: &Path, library: &Path) {
     let status = python::with_library()
-        .args(["-m", "unittest", "discover", "-s"])
+        .args(["-c", RUN_TESTS])
         .arg(previous.join("tests"))
         .env("PYTHONPATH", library)
         .env("NODE_PROGRAM", node_program())

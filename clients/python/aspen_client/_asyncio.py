@@ -1,4 +1,4 @@
-"""Runs the library's coroutines with aiohttp and tasks.
+"""Runs the library's coroutines with tasks, and with the connections of an event loop.
 
 Connections and tasks belong to one event loop in one process, and a client may outlive
 both. It leaves alone what it has inherited through a fork, because closing a connection
@@ -17,12 +17,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from ._aiohttp import Connection
 from ._blocking import BlockingCluster, run
 from ._clock import Deadline
 from ._cluster import CLEANUP_WAIT, Cluster, Flag, Job, OnFailure, Response, Work
-from ._endpoint import Endpoint, RawResponse, Request
+from ._endpoint import PIECE_BYTES, Endpoint, RawResponse, Request
 from ._errors import AspenError, Unavailable
+from ._httptools import Connection
 from ._process import Process, this_process
 from ._settings import Settings
 
@@ -100,6 +100,7 @@ class LoopState:
         self.calls = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self.queue_deadline = Deadline(0)
         self.idle: Idle = defaultdict(list)
+        self.buffer = memoryview(bytearray(PIECE_BYTES))
         self.cleanups: set[Flag] = set()
         self.closer = _close_at_shutdown(self.idle, self.cleanups)
 
@@ -242,25 +243,36 @@ class AsyncCluster(Cluster):
         attempt_timeout: float,
         wait: float,
     ) -> RawResponse:
-        idle = (await self._state()).idle[endpoint]
-        connection = idle.pop() if idle else Connection(endpoint)
+        state = await self._state()
+        idle = state.idle[endpoint]
+        try:
+            seconds = deadline.limit(attempt_timeout)
+            connection = _take(idle) or await Connection.open(
+                endpoint, Deadline(seconds), state.buffer
+            )
+        except OSError as cause:
+            raise endpoint.not_connected(cause) from cause
         try:
             response = await connection.exchange(
-                request, deadline, attempt_timeout, wait
+                endpoint.message(request), deadline, attempt_timeout + wait
             )
-        except AspenError:
-            await connection.close()
+        except OSError as cause:
+            connection.close()
             # Behind a load balancer, these may lead to the same hung node.
             await _close_all(idle)
-            raise
-        except asyncio.CancelledError:
-            await connection.close()
-            raise
-        if len(idle) < MAX_IDLE_CONNECTIONS:
+            raise endpoint.no_response(cause) from cause
+        if connection.is_open and len(idle) < MAX_IDLE_CONNECTIONS:
             idle.append(connection)
         else:
-            await connection.close()
+            connection.close()
         return response
+
+
+def _take(idle: list[Connection]) -> Connection | None:
+    while idle:
+        if (connection := idle.pop()).is_open:
+            return connection
+    return None
 
 
 def _is_ending(holder: "asyncio.Task[Any] | None") -> bool:
@@ -288,4 +300,5 @@ async def _close_at_shutdown(idle: Idle, cleanups: set[Flag]) -> AsyncIterator[N
 async def _close_all(*pools: list[Connection]) -> None:
     for idle in pools:
         while idle:
-            await idle.pop().close()
+            idle.pop().close()
+    await asyncio.sleep(0)  # In this turn, the event loop closes the sockets.

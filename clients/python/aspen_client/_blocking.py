@@ -5,41 +5,36 @@ Each operation here blocks instead of suspending, so `run` needs no event loop.
 
 import io
 import math
-import selectors
 import socket
 import ssl
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from http.client import (
-    BadStatusLine,
-    HTTPConnection,
-    HTTPException,
-    HTTPResponse,
-    HTTPSConnection,
-)
+from collections.abc import Coroutine, Iterable, Iterator
+from http.client import BadStatusLine, HTTPException, HTTPResponse
 from typing import Any, TypeVar, cast
 
 from ._clock import Deadline
 from ._cluster import CLEANUP_WAIT, Cluster, Flag, Job, Response, Work, encode
-from ._endpoint import Endpoint, RawResponse, Request
-from ._errors import Refused
+from ._endpoint import (
+    PIECE_BYTES,
+    TLS_ALERT,
+    Endpoint,
+    RawResponse,
+    Request,
+    RequiresTls,
+)
 from ._names import family_of
 from ._process import Process, this_process
 from ._response import is_too_large
 from ._settings import Settings
 
-# Bodies move in pieces of this size, so that the limits are checked between them.
-PIECE_BYTES = 64 << 10
 # For each node. Idle connections count against its `http.max_connections`.
 MAX_IDLE_CONNECTIONS = 32
-# The first bytes of a TLS server's response to plain HTTP.
-TLS_ALERT = "\x15\x03"
 
 T = TypeVar("T")
-Idle = deque[tuple[Process, HTTPConnection]]
+Idle = deque[tuple[Process, socket.socket]]
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -104,60 +99,36 @@ class BlockingCluster(Cluster):
         idle = self._idle[endpoint]
         try:
             seconds = deadline.limit(attempt_timeout)
-            connection = _take(idle) or await self._connect(endpoint, Deadline(seconds))
+            sock = _take(idle) or await self._connect(endpoint, Deadline(seconds))
         except OSError as cause:
             raise endpoint.not_connected(cause) from cause
         try:
-            response = _exchange(
-                connection,
-                endpoint,
-                request,
-                lambda: deadline.limit(attempt_timeout + wait),
-            )
+            timed = TimedSocket(sock, deadline, attempt_timeout + wait)
+            response, is_reusable = _exchange(timed, endpoint.message(request))
         except BaseException as cause:
-            connection.close()
+            sock.close()
             # Behind a load balancer, these may lead to the same hung node.
             _close_all([idle])
-            if isinstance(cause, BadStatusLine) and str(cause).startswith(TLS_ALERT):
-                raise Refused(f"{endpoint.url} requires TLS; use https://") from cause
             if isinstance(cause, (OSError, HTTPException)):
                 raise endpoint.no_response(cause) from cause
             raise
-        if connection.sock and not response.is_cut and len(idle) < MAX_IDLE_CONNECTIONS:
-            idle.append((this_process(), connection))
+        if is_reusable and len(idle) < MAX_IDLE_CONNECTIONS:
+            idle.append((this_process(), sock))
         else:
-            connection.close()
+            sock.close()
         return response
 
-    async def _connect(self, endpoint: Endpoint, deadline: Deadline) -> HTTPConnection:
-        connection: HTTPConnection
-        if endpoint.tls:
-            connection = HTTPSConnection(endpoint.parts.netloc, context=endpoint.tls)
-        else:
-            connection = HTTPConnection(endpoint.parts.netloc)
-        addresses = await endpoint.name.resolve(deadline.left(), self.sleep)
-        sock = _connect_to_any(addresses, connection.port, deadline)
-        if endpoint.tls:
-            with sock:  # The TLS socket takes the descriptor over.
-                sock.settimeout(deadline.limit(math.inf))
-                sock = endpoint.tls.wrap_socket(sock, server_hostname=connection.host)
-        connection.sock = sock
-        return connection
+    async def _connect(self, endpoint: Endpoint, deadline: Deadline) -> socket.socket:
+        sock = await endpoint.connect(_connect_to, deadline, self.sleep)
+        if endpoint.tls is None:
+            return sock
+        with sock:  # The TLS socket takes the descriptor over.
+            sock.settimeout(deadline.limit(math.inf))
+            host = endpoint.parts.hostname
+            return endpoint.tls.wrap_socket(sock, server_hostname=host)
 
 
-def _connect_to_any(
-    addresses: list[str], port: int, deadline: Deadline
-) -> socket.socket:
-    """Each address but the last gets half of the time that is left."""
-    for address in addresses[:-1]:
-        try:
-            return _connect_to(address, port, deadline.limit(math.inf) / 2)
-        except OSError:
-            continue
-    return _connect_to(addresses[-1], port, deadline.limit(math.inf))
-
-
-def _connect_to(address: str, port: int, seconds: float) -> socket.socket:
+async def _connect_to(address: str, port: int, seconds: float) -> socket.socket:
     sock = socket.socket(family_of(address))
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -169,18 +140,22 @@ def _connect_to(address: str, port: int, seconds: float) -> socket.socket:
     return sock
 
 
-class TimedReader(io.RawIOBase):
-    """Stands in for the socket of a response, and sets the timeout for each read.
+class TimedSocket(io.RawIOBase):
+    """Stands in for a socket during one exchange, and sets the timeout for each operation.
 
     `http.client` reads until a line is complete, so a single timeout would begin again
     with each byte of a header.
     """
 
-    def __init__(self, sock: socket.socket, timeout: Callable[[], float]) -> None:
+    def __init__(self, sock: socket.socket, deadline: Deadline, silence: float) -> None:
         self._sock = sock
-        self._timeout = timeout
-        # This keeps the socket open if the response says that the connection closes.
-        self._file = sock.makefile("rb", buffering=0)
+        self._deadline = deadline
+        self._silence = silence
+
+    def sendall(self, message: bytes) -> None:
+        for start in range(0, len(message), PIECE_BYTES):
+            self._sock.settimeout(self._deadline.limit(self._silence))
+            self._sock.sendall(memoryview(message)[start : start + PIECE_BYTES])
 
     def makefile(self, mode: str) -> io.BufferedIOBase:
         return io.BufferedReader(self)
@@ -188,59 +163,46 @@ class TimedReader(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Any) -> int | None:
-        self._sock.settimeout(self._timeout())
-        return self._file.readinto(buffer)
-
-    def close(self) -> None:
-        self._file.close()
-        super().close()
+    def readinto(self, buffer: Any) -> int:
+        self._sock.settimeout(self._deadline.limit(self._silence))
+        return self._sock.recv_into(buffer)
 
 
-def _exchange(
-    connection: HTTPConnection,
-    endpoint: Endpoint,
-    request: Request,
-    timeout: Callable[[], float],
-) -> RawResponse:
-    """`timeout` says how long the next operation on the socket may take."""
-    sock = connection.sock
-    sock.settimeout(timeout())
-    target = endpoint.parts.path + request.target
+def _exchange(sock: TimedSocket, message: bytes) -> tuple[RawResponse, bool]:
+    """Also says whether the connection can take another request."""
     try:
-        connection.request(request.method, target, headers=request.headers)
-        for start in range(0, len(request.body), PIECE_BYTES):
-            sock.settimeout(timeout())
-            connection.send(request.body[start : start + PIECE_BYTES])
+        sock.sendall(message)
     except (ConnectionError, ssl.SSLEOFError):
         pass  # A node that refuses a large body responds before it has read it.
-    connection.response_class = cast(
-        type[HTTPResponse],
-        lambda _, method: HTTPResponse(cast(Any, TimedReader(sock, timeout))),
-    )
-    with connection.getresponse() as response:
-        header = response.getheader
+    with HTTPResponse(cast(Any, sock)) as response:
+        try:
+            response.begin()
+        except BadStatusLine as error:
+            if str(error).startswith(TLS_ALERT.decode()):
+                raise RequiresTls from error
+            raise
+        header = response.headers.get
         raw = RawResponse(response.status, header("Aspen-Index"), header("Aspen-Run"))
         declared_bytes = response.length
         while not response.isclosed() and response.length != 0:
             raw.body += response.read1(PIECE_BYTES)
             if is_too_large(raw, declared_bytes):
                 raw.is_cut = True
-                return raw
+                return raw, False
         if response.length:
             raise ConnectionError(f"the last {response.length} bytes are missing")
-        return raw
+        return raw, not response.will_close
 
 
-def _take(idle: Idle) -> HTTPConnection | None:
-    for process, connection in _drain(idle):
-        if process == this_process() and not _was_closed_by_peer(connection):
-            return connection
-        connection.close()
+def _take(idle: Idle) -> socket.socket | None:
+    for process, sock in _drain(idle):
+        if process == this_process() and _is_quiet(sock):
+            return sock
+        sock.close()
     return None
 
 
-def _drain(idle: Idle) -> Iterator[tuple[Process, HTTPConnection]]:
+def _drain(idle: Idle) -> Iterator[tuple[Process, socket.socket]]:
     """Takes the newest first. `pop` is atomic, so threads need no lock."""
     while True:
         try:
@@ -251,11 +213,15 @@ def _drain(idle: Idle) -> Iterator[tuple[Process, HTTPConnection]]:
 
 def _close_all(pools: Iterable[Idle]) -> None:
     for idle in pools:
-        for _, connection in _drain(idle):
-            connection.close()
+        for _, sock in _drain(idle):
+            sock.close()
 
 
-def _was_closed_by_peer(connection: HTTPConnection) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(connection.sock, selectors.EVENT_READ)
-        return bool(selector.select(0))
+def _is_quiet(sock: socket.socket) -> bool:
+    """False if the peer has closed an idle connection, or has sent something unasked."""
+    try:
+        sock.setblocking(False)
+        sock.recv(1)
+    except OSError as error:
+        return isinstance(error, (BlockingIOError, ssl.SSLWantReadError))
+    return False

@@ -2,13 +2,13 @@
 
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 
-
-def now() -> float:
-    """Monotonic seconds. On Linux they include a suspend, in which a lock expires."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return time.monotonic()
+# Monotonic seconds. On Linux they include a suspend, in which a lock expires.
+now: Callable[[], float] = time.monotonic
+if sys.platform == "linux":
+    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 
 class Deadline:

@@ -10,12 +10,11 @@ the same for `Client`, whose cluster blocks, and for `AsyncClient`, whose cluste
 """
 
 import copy
-import json
 import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from ._clock import Deadline
@@ -29,6 +28,7 @@ from ._errors import (
     Unavailable,
     shorten,
 )
+from ._json import to_json
 from ._observed import FRESH
 from ._response import parse_body, parse_index
 from ._settings import Settings
@@ -48,12 +48,11 @@ CLEANUP_WAIT = 1
 AFTER = "Idempotency-After"
 # Its response has the node's index, and needs neither a token nor a leader.
 LIVEZ = Request("GET", "/livez", {}, b"")
-
 Work = Callable[[], Coroutine[Any, Any, object]]
 OnFailure = Callable[[AspenError], None]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Response:
     body: dict[str, Any]
     index: int  # the Aspen-Index header of a read
@@ -268,7 +267,7 @@ class Cluster(ABC):
             signed = request
             if token:
                 headers = request.headers | {"Authorization": f"Bearer {token}"}
-                signed = replace(request, headers=headers)
+                signed = Request(request.method, request.target, headers, request.body)
             try:
                 raw = await self.exchange(
                     endpoint, signed, deadline, attempt_timeout, wait
@@ -292,7 +291,7 @@ def encode(method: str, target: str, body: object = None) -> Request:
     if method != "GET":
         headers["Idempotency-Key"] = f'"{_idempotency_key()}"'
     if body is not None:
-        payload = json.dumps(body, ensure_ascii=False).encode()
+        payload = to_json(body)
         headers["Content-Type"] = "application/json"
         headers["Content-Length"] = str(len(payload))
     return Request(method, target, headers, payload)

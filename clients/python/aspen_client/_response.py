@@ -4,12 +4,12 @@ An endpoint may be any server. Whatever passes these checks has the fields and t
 that the rest of the library uses.
 """
 
-import json
 import re
 from typing import Any
 from urllib.parse import parse_qsl
 
 from ._endpoint import RawResponse, Request
+from ._json import from_json
 
 # JSON takes up to this many bytes for one byte of a key or a value.
 ESCAPED = 6
@@ -26,6 +26,7 @@ MAX_STRINGS = 1_000_000
 # Keys of legacy data can be listed up to about 16 KiB.
 MAX_KEY_BYTES = 64 << 10
 
+INDEX = re.compile("[0-9]{1,20}")
 # The start of a body with values, whichever of its fields comes first.
 HAS_VALUES = re.compile(
     rb'\s*\{\s*"(key|value|ttl|index|changes|pairs|next|current'
@@ -46,7 +47,7 @@ def is_too_large(raw: RawResponse, declared_bytes: int | None) -> bool:
 
 
 def parse_index(header: str | None) -> int | None:
-    return int(header) if header and re.fullmatch("[0-9]{1,20}", header) else None
+    return int(header) if header and INDEX.fullmatch(header) else None
 
 
 def parse_body(request: Request, raw: RawResponse) -> dict[str, Any] | None:
@@ -54,7 +55,7 @@ def parse_body(request: Request, raw: RawResponse) -> dict[str, Any] | None:
     if raw.is_cut or _has_too_much_syntax(raw.body):
         return None
     try:
-        body: dict[str, Any] = json.loads(raw.body.decode("utf-8-sig"))
+        body: dict[str, Any] = from_json(raw.body)
         is_valid = _is_success if raw.status == 200 else _is_error
         return body if isinstance(body, dict) and is_valid(request, raw, body) else None
     except (ValueError, LookupError, TypeError, RecursionError):

@@ -109,7 +109,7 @@ def _parse_url(endpoint: str, has_ca: bool, has_token: bool) -> SplitResult:
         url = url._replace(scheme="https" if needs_tls else "http")
     if url.scheme not in ("http", "https") or not url.hostname or url.port == 0:
         raise ValueError
-    if url.username or url.query or not VISIBLE_ASCII.fullmatch(endpoint):
+    if "@" in url.netloc or url.query or not VISIBLE_ASCII.fullmatch(endpoint):
         raise ValueError
     # A proxy may need a path, but with one of these it would become part of each key.
     if re.search("/api/(kv|raw)(/|$)", url.path):

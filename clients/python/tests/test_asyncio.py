@@ -323,10 +323,10 @@ class Interface(WithClient):
             twins = (getattr(aspen_client, prefix + name) for prefix in ("", "Async"))
             self.assertEqual(*map(interface, twins))
 
-    def test_only_the_async_client_needs_aiohttp(self):
+    def test_only_the_async_client_needs_httptools(self):
         program = """if True:
             import sys
-            sys.modules["aiohttp"] = None
+            sys.modules["httptools"] = sys.modules["orjson"] = None
             from aspen_client import AsyncClient, Client
             print(Client(sys.argv[1]).count())
             AsyncClient(sys.argv[1])

@@ -1,5 +1,6 @@
 """Settings, keys, and what a call does when a node fails."""
 
+import datetime
 import os
 import socket
 import threading
@@ -21,6 +22,7 @@ class Settings(WithClient):
             "a:port",
             "http://",
             "http://u:p@a",
+            "http://:p@a",
             "::1",
         ]:
             self.assertRaises(ValueError, self.connect, endpoints)
@@ -60,6 +62,11 @@ class Keys(WithClient):
             self.assertTrue(self.client.delete(key))
             self.assertFalse(self.client.delete(key))
             self.assertIsNone(self.client.get(key))
+
+    def test_a_value_that_is_no_text_is_not_sent(self):
+        self.assertRaises(UnicodeError, self.client.put, "k", "\ud800")
+        for value in (b"v", datetime.date.min):
+            self.assertRaises(TypeError, self.client.put, "k", value)
 
     def test_a_failed_condition_writes_nothing_and_names_the_value(self):
         self.client.put("k", "", expect=None)
@@ -259,6 +266,15 @@ class Names(WithClient):
             mock.patch("aspen_client._cluster.ATTEMPT_TIMEOUT", 0.1),
         ):
             self.assertEqual(self.connect(endpoints, timeout=LONG).count(), 3)
+
+
+@mock.patch("aspen_client._json.HAS_ORJSON", False)
+class WithoutOrjson(WithClient):
+    setUp = Keys.setUp
+    test_any_text_is_a_key_or_a_value = Keys.test_any_text_is_a_key_or_a_value
+    test_a_value_that_is_no_text_is_not_sent = (
+        Keys.test_a_value_that_is_no_text_is_not_sent
+    )
 
 
 class AsyncSettings(WithAsyncClient, Settings):
