@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::client::aspen::KeyForm;
 use crate::client::{Client, aspen};
 use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
-use crate::load::{Latencies, Load, Request, Windows, fill};
+use crate::load::{Latencies, Load, Request, Windows, fill, fill_records};
 use crate::pairs::{self, Row};
 use crate::server::{Peer, Place, Server, Wrapping};
 use crate::setting::{describe, fdatasync_rate};
@@ -160,15 +161,23 @@ pub(crate) async fn compare_rates(bench: &Bench, clusters: [Cluster; 2]) -> Resu
     let roles = [clusters[0].roles().await?, clusters[1].roles().await?];
     for Roles { leader, .. } in roles {
         fill(leader, shape).await?;
+        if !bench.quick {
+            fill_records(leader, shape, KeyForm::Timed).await?;
+        }
     }
     let compare = async |what, sides, request| {
         sync_disks();
         pairs::compare_load(bench, what, sides, shape, request, CONNECTIONS).await
     };
     let what = "durable puts a second through the leader";
-    compare(what, roles.map(|it| vec![it.leader]), Request::Put).await?;
+    compare(what, roles.map(|it| vec![it.leader]), Request::LIBRARY_PUT).await?;
     let what = "durable puts a second through a follower";
-    compare(what, roles.map(|it| vec![it.follower]), Request::Put).await?;
+    compare(
+        what,
+        roles.map(|it| vec![it.follower]),
+        Request::LIBRARY_PUT,
+    )
+    .await?;
     let what = "linearizable gets a second through the leader";
     compare(what, roles.map(|it| vec![it.leader]), Request::Get).await?;
     let what = "linearizable gets a second through all nodes";

@@ -1,8 +1,9 @@
 //! One node of each peer. Both run at the same time, and get their load in turn.
 
+use crate::client::aspen::KeyForm;
 use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
-use crate::load::{Request, fill};
+use crate::load::{Request, fill, fill_records};
 use crate::pairs::{self, Row};
 use crate::server::Server;
 use crate::setting::{describe, fdatasync_rate};
@@ -43,10 +44,13 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         fill(&servers[0], shape).await?,
         fill(&servers[1], shape).await?,
     ]);
+    for server in &servers {
+        fill_records(server, shape, KeyForm::Timed).await?;
+    }
     let what = "durable puts a second, 1 connection";
-    compare(what, &servers, Request::Put, 1).await?;
+    compare(what, &servers, Request::LIBRARY_PUT, 1).await?;
     let what = "durable puts a second, 64 connections";
-    compare(what, &servers, Request::Put, 64).await?;
+    compare(what, &servers, Request::LIBRARY_PUT, 64).await?;
     let memory = Row {
         what: "peak memory",
         show: table::mib,

@@ -3,10 +3,12 @@
 
 use std::fmt::Write as _;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::client::Failure;
 
+/// What every key begins with.
+pub(crate) const PREFIX: &str = "key-";
 /// The digits of a key's number and of a put's number.
 const KEY_DIGITS: usize = 7;
 const PUT_DIGITS: usize = 16;
@@ -14,14 +16,14 @@ const PUT_DIGITS: usize = 16;
 pub(crate) const LEAST_VALUE_BYTES: usize = KEY_DIGITS + PUT_DIGITS + 2;
 
 /// What one put writes.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Pair {
     pub(crate) key: String,
     pub(crate) value: String,
 }
 
 /// Which keys there are and how long the values are.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Shape {
     pub(crate) keys: u64,
     pub(crate) value_bytes: usize,
@@ -37,7 +39,7 @@ impl Shape {
     }
 
     pub(crate) fn key(self, id: u64) -> String {
-        format!("key-{id:0KEY_DIGITS$}")
+        format!("{PREFIX}{id:0KEY_DIGITS$}")
     }
 
     /// Bytes of all keys and values.
@@ -54,6 +56,20 @@ impl Shape {
         match put {
             Some(put) if value == self.value(id, put) => Ok(()),
             _ => Err(format!("{key} has a value that nobody put: {value}").into()),
+        }
+    }
+
+    /// Whether `pairs` are all keys in order, with the values of the bulk load.
+    pub(crate) fn check_all(self, pairs: impl IntoIterator<Item = Pair>) -> Result<(), String> {
+        match pairs
+            .into_iter()
+            .eq((0..self.keys).map(|id| self.pair(id, 0)))
+        {
+            true => Ok(()),
+            false => Err(format!(
+                "the result is not the {} keys that were put",
+                self.keys
+            )),
         }
     }
 

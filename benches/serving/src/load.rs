@@ -8,6 +8,7 @@ use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::client::aspen::KeyForm;
 use crate::client::{Client, Endpoint, Failure};
 use crate::common::Result;
 use crate::data::{Pair, Random, Shape};
@@ -25,18 +26,27 @@ const LOADERS: u64 = 8;
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// Puts that a connection can make before its numbers meet those of the next.
 const PUTS_OF_A_CONNECTION: u64 = 1_000_000_000;
+/// How many idempotent writes a cluster remembers.
+const IDEMPOTENCY_RECORDS: u64 = 262_144;
 const NANOS_PER_SECOND: f64 = 1e9;
 
 /// What the connections ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
+    /// Without an `Idempotency-Key`.
     Put,
+    IdempotentPut(KeyForm),
     Get,
     /// Of a value that the fixtures' generator has written. Only its length can be checked.
     GetMigrated,
     /// Aspen only: on `/api/raw`.
     RawPut,
     RawGet,
+}
+
+impl Request {
+    /// A put as the libraries send it.
+    pub(crate) const LIBRARY_PUT: Self = Self::IdempotentPut(KeyForm::Timed);
 }
 
 /// Latencies and failures.
@@ -117,6 +127,13 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
+    pub(crate) fn without_failures(self, server: &Server) -> Result<Self> {
+        match self.latencies.failures {
+            0 => Ok(self),
+            _ => Err(server.with_output("requests have failed").into()),
+        }
+    }
+
     /// Requests that succeeded, each second.
     pub(crate) fn rate(&self) -> f64 {
         self.latencies.count() as f64 / self.seconds
@@ -158,6 +175,18 @@ pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> R
     Ok(shape.keys as f64 / began.elapsed().as_secs_f64())
 }
 
+/// Puts until the idempotency records are full, as they are on any node that has served for a while.
+/// From then on, each write also removes a record.
+pub(crate) async fn fill_records(server: &Server, shape: Shape, form: KeyForm) -> Result<()> {
+    let (request, mut count) = (Request::IdempotentPut(form), 0);
+    while server.peer != Peer::Etcd && count < IDEMPOTENCY_RECORDS {
+        let times = [Duration::ZERO, Duration::from_secs(1)];
+        let outcome = measure_after(&[server], shape, request, 64, times).await?;
+        count += outcome.without_failures(server)?.latencies.count();
+    }
+    Ok(())
+}
+
 /// Requests random keys for `time`, on `connections` that are spread over `targets`.
 pub(crate) async fn measure(
     targets: &[&Server],
@@ -166,10 +195,21 @@ pub(crate) async fn measure(
     connections: u64,
     time: Duration,
 ) -> Result<Outcome> {
+    measure_after(targets, shape, request, connections, [WARM_UP, time]).await
+}
+
+/// The same, with a warm-up of another length.
+pub(crate) async fn measure_after(
+    targets: &[&Server],
+    shape: Shape,
+    request: Request,
+    connections: u64,
+    [warm_up, time]: [Duration; 2],
+) -> Result<Outcome> {
     // Nothing is kept of the warm-up.
     let window = Arc::new(Windows::new(2));
     let mut load = Load::start(targets, shape, request, connections, Arc::clone(&window)).await?;
-    sleep(WARM_UP).await;
+    sleep(warm_up).await;
     let began = Instant::now();
     window.switch_to(1);
     sleep(time).await;
@@ -350,11 +390,12 @@ impl Connection {
 
     async fn one(&mut self, id: u64, put: u64) -> (Duration, std::result::Result<(), Failure>) {
         match self.request {
-            Request::Put | Request::RawPut => {
+            Request::Put | Request::IdempotentPut(_) | Request::RawPut => {
                 let pair = self.shape.pair(id, put);
                 let began = Instant::now();
                 let result = match (self.request, &mut self.client) {
                     (Request::RawPut, Client::Aspen(client)) => client.put_raw(&pair).await,
+                    (Request::IdempotentPut(form), client) => client.put_once(&pair, form).await,
                     (_, client) => client.put(&pair).await,
                 };
                 (began.elapsed(), result)

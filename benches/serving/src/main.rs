@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
-//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import | watch | raw     may be repeated, default all
+//!     --scenario everyday | compare | cluster | distance | join | disturb | encryption | start | trace | watch | raw     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario large             as root: every long operation on a file of more than 4 GiB, checked
 //!     --scenario live              as root: a live migration, beside an offline one
@@ -12,6 +12,7 @@
 //!     --scenario migration --baseline FILE    as root: the start-up migration, beside that build
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
+//!     --rows 'WORD WORD'    of the scenario everyday: only those with all these words; may be repeated
 //!     --caches C,C      of the scenario migration; default warm,cold,small
 //!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
 //!     --keys N --value-bytes M
@@ -38,7 +39,7 @@ mod distance;
 mod disturb;
 #[allow(clippy::type_complexity)]
 mod encryption;
-mod import;
+mod everyday;
 mod join;
 mod large;
 mod legacy;
@@ -68,6 +69,7 @@ use server::{Peer, Programs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Scenario {
+    Everyday,
     Compare,
     Cluster,
     Distance,
@@ -76,7 +78,6 @@ enum Scenario {
     Encryption,
     Start,
     Trace,
-    Import,
     LittleMemory,
     Large,
     Live,
@@ -100,6 +101,10 @@ struct Arguments {
     /// Rounds of the comparison.
     #[arg(long)]
     rounds: Option<usize>,
+    /// Only the rows of the scenario `everyday` that have all these words, such as 'aspenctl verify large';
+    /// may be repeated.
+    #[arg(long, value_name = "WORDS")]
+    rows: Vec<String>,
     /// The starts that the scenario `migration` measures.
     #[arg(long, value_delimiter = ',', default_value = "warm,cold,small")]
     caches: Vec<migration::Cache>,
@@ -182,6 +187,7 @@ fn run() -> Result<()> {
     let arguments = Arguments::parse();
     let scenarios = match arguments.scenario.is_empty() {
         true => vec![
+            Scenario::Everyday,
             Scenario::Compare,
             Scenario::Cluster,
             Scenario::Distance,
@@ -190,7 +196,6 @@ fn run() -> Result<()> {
             Scenario::Encryption,
             Scenario::Start,
             Scenario::Trace,
-            Scenario::Import,
             Scenario::Watch,
             Scenario::Raw,
         ],
@@ -247,6 +252,7 @@ fn run() -> Result<()> {
         .build()?;
     for scenario in scenarios {
         match scenario {
+            Scenario::Everyday => runtime.block_on(everyday::run(&bench, &arguments.rows))?,
             Scenario::Compare => runtime.block_on(compare::run(&bench))?,
             Scenario::Cluster => runtime.block_on(cluster::run(&bench))?,
             Scenario::Distance => runtime.block_on(distance::run(&bench))?,
@@ -264,7 +270,6 @@ fn run() -> Result<()> {
             Scenario::Baseline => runtime.block_on(baseline::run(&bench))?,
             Scenario::Migration => runtime.block_on(migration::run(&bench, &arguments.caches))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
-            Scenario::Import => runtime.block_on(import::run(&bench))?,
         }
     }
     Ok(())

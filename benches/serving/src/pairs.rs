@@ -94,9 +94,7 @@ pub(crate) async fn compare_requests(
     compare(bench, rows, async |side| {
         let (servers, request) = &sides[side];
         let outcome = measure(servers, shape, *request, connections, LOAD_TIME).await?;
-        if outcome.latencies.failures > 0 {
-            return Err(servers[0].with_output("requests have failed").into());
-        }
+        let outcome = outcome.without_failures(servers[0])?;
         Ok([outcome.rate(), outcome.latencies.percentile(99.0)])
     })
     .await

@@ -106,6 +106,8 @@ fn etcd(programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>>
         ["--advertise-client-urls", &client],
         ["--listen-peer-urls", &peer],
         ["--initial-advertise-peer-urls", &advertised],
+        // etcd keeps every revision, so puts of large values soon exceed the default of 2 GiB.
+        ["--quota-backend-bytes", "8589934592"],
         ["--initial-cluster", &members.collect::<Vec<_>>().join(",")],
     ];
     command.extend(options.as_flattened().iter().map(OsString::from));
@@ -204,7 +206,7 @@ pub(crate) struct Programs {
 }
 
 /// Memory of a process in MiB.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     /// The peak resident memory, including mapped files.
     pub(crate) peak: f64,
@@ -212,7 +214,7 @@ pub(crate) struct Memory {
 
 impl Memory {
     /// That of the running process `pid`.
-    pub(crate) fn of(pid: u32) -> Result<Self> {
+    fn of(pid: u32) -> Result<Self> {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let mib = |name: &str| -> Result<f64> {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -222,11 +224,6 @@ impl Memory {
         Ok(Self {
             peak: mib("VmHWM:")?,
         })
-    }
-
-    /// Keeps the maximum of two processes of the same server.
-    pub(crate) fn add(&mut self, other: Self) {
-        self.peak = self.peak.max(other.peak);
     }
 }
 

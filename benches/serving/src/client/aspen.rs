@@ -1,20 +1,50 @@
 //! Aspen over HTTP/1.1.
 
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::{Endpoint, Failure, stream, tls};
 use crate::data::Pair;
 
+/// For how long the libraries send an index as `Idempotency-After`, before they ask for a newer one.
+const INDEX_IS_FRESH: Duration = Duration::from_secs(2);
+
+/// The form of an `Idempotency-Key`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyForm {
+    /// Begins with the time, as those of the libraries and of `aspenctl` do.
+    Timed,
+    /// Like a random UUID.
+    Random,
+}
+
+impl KeyForm {
+    fn generate(self) -> Result<String, Failure> {
+        let random = rand::random::<u128>();
+        Ok(match self {
+            Self::Timed => {
+                let millis = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
+                format!("{millis:012x}{random:032x}")
+            }
+            Self::Random => format!("{random:032x}"),
+        })
+    }
+}
+
 /// One connection.
 pub(crate) struct Client {
     requests: SendRequest<Full<Bytes>>,
     host: String,
     authorization: Option<String>,
+    /// The last index that a response had, and when it came.
+    seen: Option<(u64, Instant)>,
 }
 
 #[derive(Serialize)]
@@ -36,7 +66,13 @@ struct Written {
 }
 
 #[derive(Deserialize)]
+struct Committed {
+    index: u64,
+}
+
+#[derive(Deserialize)]
 pub(crate) struct Status {
+    pub(crate) last_log_index: Option<u64>,
     pub(crate) live_migration: Option<serde_json::Value>,
     role: String,
 }
@@ -59,6 +95,7 @@ impl Client {
             requests,
             host: format!("127.0.0.1:{}", api.port),
             authorization: api.is_secured.then(|| format!("Bearer {}", tls::TOKEN)),
+            seen: None,
         })
     }
 
@@ -99,14 +136,39 @@ impl Client {
         Ok(())
     }
 
-    pub(super) async fn put_all(&mut self, pairs: &[Pair]) -> Result<(), Failure> {
+    /// Writes as the libraries do, for which a single put is a batch too.
+    pub(crate) async fn commit(&mut self, pairs: &[Pair], form: KeyForm) -> Result<(), Failure> {
         let batch = Batch {
             set: pairs,
             delete: [],
         };
         let body = serde_json::to_vec(&batch)?;
-        let response = self.call(Method::POST, "/api/kv", body).await?;
-        succeeded(response).await.map(drop)
+        let mut request = Request::post("/api/kv").header("idempotency-key", form.generate()?);
+        let after = self.recent_index().await?;
+        if let Some(index) = after {
+            request = request.header("idempotency-after", index);
+        }
+        let response = self.send(request, body).await?;
+        let Committed { index } = serde_json::from_slice(&succeeded(response).await?)?;
+        if Some(index) <= after {
+            return Err(format!("a new write is acknowledged with the old index {index}").into());
+        }
+        self.seen = Some((index, Instant::now()));
+        Ok(())
+    }
+
+    /// `None` if the node does not tell it, as an earlier release in `--baseline` may not.
+    async fn recent_index(&mut self) -> Result<Option<u64>, Failure> {
+        if let Some((index, at)) = self.seen
+            && at.elapsed() < INDEX_IS_FRESH
+        {
+            return Ok(Some(index));
+        }
+        let response = self.call(Method::GET, "/livez", Vec::new()).await?;
+        let index = response.headers().get("aspen-index");
+        let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+        succeeded(response).await?;
+        Ok(index)
     }
 
     pub(crate) async fn put_all_for(&mut self, keys: &[String], ttl: u64) -> Result<(), Failure> {
@@ -180,10 +242,16 @@ impl Client {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, Failure> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", &self.host);
+        self.send(Request::builder().method(method).uri(path), body)
+            .await
+    }
+
+    async fn send(
+        &mut self,
+        request: Builder,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let mut request = request.header("host", &self.host);
         if let Some(authorization) = &self.authorization {
             request = request.header("authorization", authorization);
         }

@@ -61,6 +61,8 @@ mod messages {
     pub(super) struct RangeRequest {
         #[prost(bytes = "vec", tag = "1")]
         pub(super) key: Vec<u8>,
+        #[prost(bytes = "vec", tag = "2")]
+        pub(super) range_end: Vec<u8>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
@@ -107,7 +109,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(super) async fn connect(port: u16) -> Result<Self, Failure> {
+    pub(crate) async fn connect(port: u16) -> Result<Self, Failure> {
         let io = stream(port).await?;
         let (requests, connection) = handshake(TokioExecutor::new(), io).await?;
         // A connection error shows up in the requests.
@@ -148,7 +150,10 @@ impl Client {
     }
 
     pub(super) async fn get(&mut self, key: &str) -> Result<Option<String>, Failure> {
-        let request = RangeRequest { key: key.into() };
+        let request = RangeRequest {
+            key: key.into(),
+            range_end: Vec::new(),
+        };
         let found: RangeResponse = self.call("KV/Range", &request).await?;
         let Some(found) = found.kvs.into_iter().next() else {
             return Ok(None);
@@ -158,6 +163,21 @@ impl Client {
             return Err(format!("{key}: answered for {other}").into());
         }
         Ok(Some(String::from_utf8(found.value)?))
+    }
+
+    pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<Pair>, Failure> {
+        let request = RangeRequest {
+            key: prefix.into(),
+            range_end: format!("{prefix}\x7f").into(),
+        };
+        let found: RangeResponse = self.call("KV/Range", &request).await?;
+        let pairs = found.kvs.into_iter().map(|found| {
+            Ok(Pair {
+                key: String::from_utf8(found.key)?,
+                value: String::from_utf8(found.value)?,
+            })
+        });
+        pairs.collect()
     }
 
     async fn call<Q: Message, A: Message + Default>(

@@ -2,7 +2,7 @@
 //! and server share the processors, so neither client may have more layers than the other.
 
 pub(crate) mod aspen;
-mod etcd;
+pub(crate) mod etcd;
 pub(crate) mod tls;
 pub(crate) mod watcher;
 
@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+use self::aspen::KeyForm;
 use crate::data::Pair;
 use crate::server::Peer;
 
@@ -27,6 +28,13 @@ pub(crate) struct Endpoint {
     pub(crate) port: u16,
     /// Whether it needs TLS and a token. Only [`aspen::Client`] has them.
     pub(crate) is_secured: bool,
+}
+
+impl Endpoint {
+    /// Of a server that is not secured.
+    pub(crate) fn url(self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
 }
 
 /// One connection, kept alive.
@@ -81,10 +89,18 @@ impl Client {
         }
     }
 
-    /// All pairs in one atomic request.
+    /// Like `put`, but Aspen gets an idempotent write. etcd has none.
+    pub(crate) async fn put_once(&mut self, pair: &Pair, form: KeyForm) -> Result<(), Failure> {
+        match self {
+            Self::Aspen(client) => client.commit(std::slice::from_ref(pair), form).await,
+            Self::Etcd(client) => client.put(pair).await,
+        }
+    }
+
+    /// All pairs in one atomic request, as each system's libraries send it.
     pub(crate) async fn put_all(&mut self, pairs: &[Pair]) -> Result<(), Failure> {
         match self {
-            Self::Aspen(client) => client.put_all(pairs).await,
+            Self::Aspen(client) => client.commit(pairs, KeyForm::Timed).await,
             Self::Etcd(client) => client.put_all(pairs).await,
         }
     }

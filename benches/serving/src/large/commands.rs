@@ -45,7 +45,7 @@ impl Commands {
 
     /// A command of `aspenctl` that asks `node`.
     pub(super) async fn ctl_at(&self, node: &Server, arguments: &[&str]) -> Result<Value> {
-        let endpoint = format!("--endpoint=http://127.0.0.1:{}", node.api.port);
+        let endpoint = format!("--endpoint={}", node.api.url());
         let mut words = vec![endpoint.as_str(), TIMEOUT];
         words.extend(arguments);
         node.while_running(self.ctl(&words)).await
