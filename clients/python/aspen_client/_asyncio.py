@@ -17,12 +17,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from ._async_connection import Connection
 from ._blocking import BlockingCluster, run
 from ._clock import Deadline
 from ._cluster import CLEANUP_WAIT, Cluster, Flag, Job, OnFailure, Response, Work
 from ._endpoint import PIECE_BYTES, Endpoint, RawResponse, Request
 from ._errors import AspenError, Unavailable
-from ._httptools import Connection
 from ._process import Process, this_process
 from ._settings import Settings
 

@@ -1,10 +1,14 @@
-"""Runs the library's coroutines with `http.client` and threads.
+"""Runs the library's coroutines with sockets and threads.
 
 Each operation here blocks instead of suspending, so `run` needs no event loop.
+
+`Client` must work without other packages, so `http.client` parses the responses unless
+httptools is installed, which halves the processor time of a call.
 """
 
 import io
 import math
+import select
 import socket
 import ssl
 import threading
@@ -12,6 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Coroutine, Iterable, Iterator
+from contextlib import suppress
 from http.client import BadStatusLine, HTTPException, HTTPResponse
 from typing import Any, TypeVar, cast
 
@@ -30,8 +35,17 @@ from ._process import Process, this_process
 from ._response import is_too_large
 from ._settings import Settings
 
+try:
+    from ._httptools import ResponseParser
+except ImportError:
+    HAS_HTTPTOOLS = False
+else:
+    HAS_HTTPTOOLS = True
+
 # For each node. Idle connections count against its `http.max_connections`.
 MAX_IDLE_CONNECTIONS = 32
+# Each read allocates this much, which is slower for more.
+READ_BYTES = 64 << 10
 
 T = TypeVar("T")
 Idle = deque[tuple[Process, socket.socket]]
@@ -104,7 +118,11 @@ class BlockingCluster(Cluster):
             raise endpoint.not_connected(cause) from cause
         try:
             timed = TimedSocket(sock, deadline, attempt_timeout + wait)
-            response, is_reusable = _exchange(timed, endpoint.message(request))
+            # A node that refuses a large body responds before it has read it.
+            with suppress(ConnectionError, ssl.SSLEOFError):
+                timed.sendall(endpoint.message(request))
+            read = _read_with_httptools if HAS_HTTPTOOLS else _read_with_http_client
+            response, is_reusable = read(timed)
         except BaseException as cause:
             sock.close()
             # Behind a load balancer, these may lead to the same hung node.
@@ -154,8 +172,10 @@ class TimedSocket(io.RawIOBase):
 
     def sendall(self, message: bytes) -> None:
         for start in range(0, len(message), PIECE_BYTES):
-            self._sock.settimeout(self._deadline.limit(self._silence))
-            self._sock.sendall(memoryview(message)[start : start + PIECE_BYTES])
+            self._timed().sendall(memoryview(message)[start : start + PIECE_BYTES])
+
+    def recv(self) -> bytes:
+        return self._timed().recv(READ_BYTES)
 
     def makefile(self, mode: str) -> io.BufferedIOBase:
         return io.BufferedReader(self)
@@ -164,16 +184,25 @@ class TimedSocket(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        self._sock.settimeout(self._deadline.limit(self._silence))
-        return self._sock.recv_into(buffer)
+        return self._timed().recv_into(buffer)
+
+    def _timed(self) -> socket.socket:
+        seconds = self._deadline.limit(self._silence)
+        # Each system call passes the GIL on, which is slow among many threads.
+        if not math.isclose(seconds, self._sock.gettimeout() or 0, abs_tol=0.001):
+            self._sock.settimeout(seconds)
+        return self._sock
 
 
-def _exchange(sock: TimedSocket, message: bytes) -> tuple[RawResponse, bool]:
+def _read_with_httptools(sock: TimedSocket) -> tuple[RawResponse, bool]:
     """Also says whether the connection can take another request."""
-    try:
-        sock.sendall(message)
-    except (ConnectionError, ssl.SSLEOFError):
-        pass  # A node that refuses a large body responds before it has read it.
+    parser = ResponseParser()
+    while (raw := parser.feed(sock.recv())) is None:
+        pass
+    return raw, parser.is_connection_reusable
+
+
+def _read_with_http_client(sock: TimedSocket) -> tuple[RawResponse, bool]:
     with HTTPResponse(cast(Any, sock)) as response:
         try:
             response.begin()
@@ -185,7 +214,7 @@ def _exchange(sock: TimedSocket, message: bytes) -> tuple[RawResponse, bool]:
         raw = RawResponse(response.status, header("Aspen-Index"), header("Aspen-Run"))
         declared_bytes = response.length
         while not response.isclosed() and response.length != 0:
-            raw.body += response.read1(PIECE_BYTES)
+            raw.body += response.read1(READ_BYTES)
             if is_too_large(raw, declared_bytes):
                 raw.is_cut = True
                 return raw, False
@@ -219,9 +248,8 @@ def _close_all(pools: Iterable[Idle]) -> None:
 
 def _is_quiet(sock: socket.socket) -> bool:
     """False if the peer has closed an idle connection, or has sent something unasked."""
-    try:
-        sock.setblocking(False)
-        sock.recv(1)
-    except OSError as error:
-        return isinstance(error, (BlockingIOError, ssl.SSLWantReadError))
-    return False
+    if not hasattr(select, "poll"):  # Elsewhere, `select` fails with many open files.
+        return not select.select([sock], [], [], 0)[0]
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return not poll.poll(0)

@@ -5,7 +5,7 @@ import inspect
 import os
 import threading
 from collections.abc import AsyncIterator
-from unittest import TestCase
+from unittest import TestCase, mock
 
 from aspen_client import AsyncClient, AsyncLock, AsyncMirror, Client
 
@@ -59,6 +59,17 @@ class Blocking:
 class WithClient(TestCase):
     def connect(self, *arguments, **options):
         return Client(*arguments, **options)
+
+
+class WithoutPackages(TestCase):
+    """`Client` with only the standard library. Put this first among the bases."""
+
+    def run(self, result=None):
+        with (
+            mock.patch("aspen_client._blocking.HAS_HTTPTOOLS", False),
+            mock.patch("aspen_client._json.HAS_ORJSON", False),
+        ):
+            return super().run(result)
 
 
 class WithAsyncClient(TestCase):

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 from aspen_client import Refused, Unavailable
-from both_clients import WithAsyncClient, WithClient
+from both_clients import WithAsyncClient, WithClient, WithoutPackages
 from servers import LONG, Proxy, empty_node
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -129,6 +129,10 @@ class Tls(WithClient):
             with self.assertRaises(Unavailable) as raised:
                 self.connect(url, cacert=self.ca, timeout=0.2).put("k", "v")
         self.assertFalse(raised.exception.may_have_happened)
+
+
+class PlainConnections(WithoutPackages, Connections):
+    pass
 
 
 class AsyncConnections(WithAsyncClient, Connections):

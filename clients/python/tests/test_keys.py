@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from aspen_client import Batch, Conflict, Denied, Refused, Unavailable
-from both_clients import WithAsyncClient, WithClient
+from both_clients import WithAsyncClient, WithClient, WithoutPackages
 from servers import LONG, TOKEN, Proxy, empty_node, reserve_address, until
 
 
@@ -268,13 +268,14 @@ class Names(WithClient):
             self.assertEqual(self.connect(endpoints, timeout=LONG).count(), 3)
 
 
-@mock.patch("aspen_client._json.HAS_ORJSON", False)
-class WithoutOrjson(WithClient):
+class PlainKeys(WithoutPackages, WithClient):
+    """The tests of `Keys` that depend on the parsers."""
+
     setUp = Keys.setUp
-    test_any_text_is_a_key_or_a_value = Keys.test_any_text_is_a_key_or_a_value
-    test_a_value_that_is_no_text_is_not_sent = (
-        Keys.test_a_value_that_is_no_text_is_not_sent
-    )
+    test_text = Keys.test_any_text_is_a_key_or_a_value
+    test_no_text = Keys.test_a_value_that_is_no_text_is_not_sent
+    test_large_body = Keys.test_a_body_over_the_limit_is_refused
+    test_scheme = Keys.test_a_wrong_scheme_is_named_and_not_retried
 
 
 class AsyncSettings(WithAsyncClient, Settings):

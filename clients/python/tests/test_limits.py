@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 from aspen_client import AspenError, Batch, Conflict, Refused, Unavailable
-from both_clients import WithAsyncClient, WithClient
+from both_clients import WithAsyncClient, WithClient, WithoutPackages
 from servers import LONG, Proxy, empty_node, until
 
 MIB = 1 << 20
@@ -301,6 +301,10 @@ class Settings(WithClient):
                 with self.assertRaises((OSError, ValueError)) as raised:
                     self.connect()
                 self.assertLess(len(str(raised.exception)), MAX_MESSAGE)
+
+
+class PlainResponses(WithoutPackages, Responses):
+    pass
 
 
 class AsyncResponses(WithAsyncClient, Responses):
