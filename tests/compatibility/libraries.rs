@@ -7,12 +7,16 @@ use common::paths::{node_program, repository};
 use common::previous_release::previous_release;
 use common::python;
 
-/// Runs the tests in a directory, except one that requires `AsyncClient` to fail without aiohttp.
+/// Runs the tests in a directory, except those that depend on how that release worked: on aiohttp, and
+/// on the requests with which it waited for a lock. This release has its own version of each.
 const RUN_TESTS: &str = "
 import sys, unittest
 sys.path.insert(0, sys.argv[1])
-from test_asyncio import Interface
+from test_asyncio import Interface, Queue
+from test_locks import Locks
 del Interface.test_only_the_async_client_needs_aiohttp
+del Queue.test_locks_watches_and_mirrors_do_not_wait_in_the_queue
+del Locks.test_a_lock_that_was_acknowledged_late_is_renewed_before_it_is_returned
 unittest.main(None, argv=['unittest', 'discover', '-s', sys.argv[1]])
 ";
 
