@@ -6,13 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use rustls::CertificateError;
 use rustls::client::VerifierBuilderError;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
+use x509_cert::der::oid::db::rfc5912::SECP_521_R_1;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 use crate::fs::{durable, shell_quote};
@@ -25,6 +28,9 @@ pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(14 * 24);
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;
+
+/// The keys that [`crypto_provider`] can sign and verify with.
+const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
 /// The cryptography of every TLS connection.
 #[expect(
@@ -62,10 +68,39 @@ pub enum TlsError {
         /// The reason; `None` if the file merely has no item of that type.
         source: Option<pem::Error>,
     },
+    /// The private key needs a passphrase.
+    #[error(
+        "the private key in {} is encrypted, and the node cannot ask for a passphrase; decrypt it with \
+         `openssl pkey -in {} -out NEW.key`, and let only the node's user read the new file",
+        .0.display(),
+        shell_quote::path(.0)
+    )]
+    EncryptedKey(PathBuf),
+    /// The private key is on the curve P-521.
+    #[error(
+        "the private key in {} is an ECDSA P-521 key, which Aspen does not support; get a certificate for \
+         a new key: {SUPPORTED_KEYS}",
+        .0.display()
+    )]
+    P521Key(PathBuf),
+    /// The private key cannot be loaded for another reason.
+    #[error(
+        "the private key in {} is corrupt, or of a type or size that Aspen does not support; it must be \
+         {SUPPORTED_KEYS}",
+        .0.display()
+    )]
+    UnsupportedKey(PathBuf),
+    /// A chain begins with a CA.
+    #[error(
+        "the certificate chain in {} is in reverse order; put the node's own certificate first, and then \
+         those of the CAs",
+        .0.display()
+    )]
+    ReversedChain(PathBuf),
     /// The certificate cannot be used with the key.
     #[error(
         "the certificate in {} cannot be used with the key in {}; use the private key that belongs \
-         to the certificate",
+         to the first certificate in that file",
         certificate.display(),
         key.display()
     )]
@@ -159,15 +194,14 @@ pub(crate) struct OwnCertificate {
 /// What a file should hold, and the setting that names the file.
 type ConfiguredFile = (&'static str, &'static str);
 
-/// Reads a certificate (with its chain) and its key.
+/// Reads a certificate (with its chain) and its key, and checks that they can be used together.
 pub(crate) fn read_own(
     certificate: &Path,
     key: &Path,
     settings: SettingNames,
     now: SystemTime,
 ) -> Result<OwnCertificate, TlsError> {
-    let chain: Vec<CertificateDer<'static>> =
-        read_all(certificate, ("certificate", settings.certificate))?;
+    let chain = read_chain(certificate, settings.certificate)?;
     let (mut expiry, mut warnings) = (0, Vec::new());
     // This parser is stricter than rustls, and is used only for the expiry and the warnings. So a
     // certificate that it rejects is not an error here.
@@ -177,16 +211,90 @@ pub(crate) fn read_own(
         warnings.extend(validity_warning(certificate, &own, now));
         warnings.extend(authority_warning(certificate, &own));
     }
-    let wanted = ("private key", settings.key);
-    let pem = read_file(key, wanted)?;
-    let private = PrivateKeyDer::from_pem_slice(&pem);
-    let private = private.map_err(|source| pem_error(key, wanted, source))?;
+    let private = read_key(key, settings.key)?;
+    let signer = crypto_provider()
+        .key_provider
+        .load_private_key(private.clone_key());
+    let signer = signer.map_err(|_| unsupported_key(key, &private))?;
+    let matches = CertifiedKey::new(chain.clone(), signer).keys_match();
+    matches.map_err(|source| TlsError::Unusable {
+        certificate: certificate.to_owned(),
+        key: key.to_owned(),
+        source,
+    })?;
     warnings.extend(permission_warning(key));
     Ok(OwnCertificate {
         chain,
         key: private,
         expiry,
         warnings,
+    })
+}
+
+/// Reads a node's certificate, followed by those of its CAs. The result is never empty.
+pub(crate) fn read_chain(
+    path: &Path,
+    setting: &'static str,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let chain: Vec<CertificateDer<'static>> = read_all(path, ("certificate", setting))?;
+    let mut parsed = chain.iter().map(|der| Certificate::from_der(der).ok());
+    if let Some(Some(first)) = parsed.next() {
+        let name = first.tbs_certificate().subject();
+        let is_issued_by_first = |other: Certificate| {
+            let other = other.tbs_certificate();
+            other.issuer() == name && other.subject() != name
+        };
+        if is_authority(&first) && parsed.flatten().any(is_issued_by_first) {
+            return Err(TlsError::ReversedChain(path.to_owned()));
+        }
+    }
+    Ok(chain)
+}
+
+fn read_key(path: &Path, setting: &'static str) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let wanted = ("private key", setting);
+    let pem = read_file(path, wanted)?;
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|source| {
+        // The marks of PKCS #8, and of OpenSSL's traditional format.
+        let marks = [
+            "-----BEGIN ENCRYPTED PRIVATE KEY-----",
+            "Proc-Type: 4,ENCRYPTED",
+        ];
+        if marks.iter().any(|mark| contains(&pem, mark.as_bytes())) {
+            TlsError::EncryptedKey(path.to_owned())
+        } else {
+            pem_error(path, wanted, source)
+        }
+    })
+}
+
+/// rustls does not say why it refuses a key. Both formats of an ECDSA key hold the ID of its curve.
+fn unsupported_key(path: &Path, key: &PrivateKeyDer<'_>) -> TlsError {
+    if contains(key.secret_der(), SECP_521_R_1.as_bytes()) {
+        TlsError::P521Key(path.to_owned())
+    } else {
+        TlsError::UnsupportedKey(path.to_owned())
+    }
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|found| found == part)
+}
+
+/// Describes `error` if it means that the key of a certificate's CA is not supported.
+pub(crate) fn unsupported_signature(error: &rustls::Error) -> Option<String> {
+    let is_unsupported = matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+        )
+    );
+    is_unsupported.then(|| {
+        format!(
+            "a signature that Aspen cannot verify, such as one by an ECDSA P-521 key or with SHA-1. The \
+             key of each CA must be {SUPPORTED_KEYS}"
+        )
     })
 }
 
@@ -271,11 +379,16 @@ pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Optio
     }
 }
 
+fn is_authority(certificate: &Certificate) -> bool {
+    let extension = certificate
+        .tbs_certificate()
+        .get_extension::<BasicConstraints>();
+    matches!(extension, Ok(Some((_, constraints))) if constraints.ca)
+}
+
 /// A warning if the certificate may sign others, like those that `openssl req -x509` makes.
 fn authority_warning(path: &Path, own: &Certificate) -> Option<String> {
-    let extension = own.tbs_certificate().get_extension::<BasicConstraints>();
-    let (_, constraints) = extension.ok()??;
-    constraints.ca.then(|| {
+    is_authority(own).then(|| {
         let path = path.display();
         format!(
             "The certificate in {path} is that of an authority: many clients refuse it; make one \

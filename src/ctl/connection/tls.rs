@@ -159,7 +159,7 @@ impl RemoteTrust {
 impl LocalCertificate {
     /// Never empty.
     fn chain(&self) -> Result<Vec<CertificateDer<'static>>, certificate::TlsError> {
-        certificate::read_all(&self.certificate, ("certificate", "http.tls_certificate"))
+        certificate::read_chain(&self.certificate, "http.tls_certificate")
     }
 
     /// Says so if the certificate has expired or is not valid yet, and what to do.
@@ -303,10 +303,14 @@ fn explain_validity(problem: &str, limit: UnixTime, now: UnixTime) -> String {
 
 /// Explains a failed connection to a node, and what to do.
 pub(super) fn explain_error(error: &rustls::Error) -> String {
+    if let Some(signature) = certificate::unsupported_signature(error) {
+        return format!("has a certificate with {signature}");
+    }
     match error {
         rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
             "presents a certificate that differs from http.tls_certificate on this machine; if that \
-             file is newer, run systemctl reload aspen-node, or send the node SIGHUP"
+             file is newer, run systemctl reload aspen-node, or send the node SIGHUP. If the node \
+             refuses the file, aspen-node --check-config says why"
                 .to_owned()
         }
         rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {

@@ -221,7 +221,7 @@ impl RunningNode {
         });
         let settings = loaded.map_err(io::Error::other)?.0.settings;
         let chain = match settings.http.tls() {
-            Some((file, _)) => certificate::read_all(file, ("certificate", "http.tls_certificate")),
+            Some((file, _)) => certificate::read_chain(file, "http.tls_certificate"),
             None => Ok(Vec::new()),
         };
         Ok((settings, chain.map_err(io::Error::other)?))

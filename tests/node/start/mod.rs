@@ -1,5 +1,6 @@
 //! What a start accepts and refuses: its configuration, and the files that it finds.
 
+mod certificates;
 mod cluster_record;
 mod configuration;
 mod legacy_settings;

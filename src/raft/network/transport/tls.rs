@@ -292,6 +292,15 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
     {
         return Err(TlsError::RevokedByOther(path()));
     }
+    if let Some(signature) = refusal_without_lists
+        .as_ref()
+        .and_then(certificate::unsupported_signature)
+    {
+        let path = files.certificate.display();
+        own.warnings.push(format!(
+            "the other nodes refuse the certificate in {path}: it has {signature}"
+        ));
+    }
     // Warn now if no trusted CA has signed this node's certificate. Existing connections
     // stay open, so the operator would otherwise notice only when a node restarts.
     if let Some(rustls::Error::InvalidCertificate(
