@@ -9,6 +9,7 @@ use super::facts::nodes::{HostFacts, command_of};
 use super::service::{PackagedService, drop_ins, environment};
 use super::systemd::unit_paths::{self, NamedPath};
 use super::systemd::{self, UnitFacts};
+use crate::config::backup_origins::ORIGINS_DIR;
 use crate::config::known_members::KnownMembers;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::status::{LocalFacts, status};
@@ -70,9 +71,10 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
     let names = [
         service.unit(),
         service.unit().replacen("aspen-node", "aspen-backup", 1),
+        "aspen-backup.timer".to_owned(),
     ];
     let units = UnitFacts::of_all(&names).unwrap_or_default();
-    let [node, backup] = units.as_slice() else {
+    let [node, backup, timer] = units.as_slice() else {
         return facts;
     };
     if node.has_ended()
@@ -81,7 +83,9 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
         let in_log = stored_identity(&dir).map(|identity| identity.cluster_id);
         facts.stopped_cluster = in_log.or_else(|| DataSummary::read(&dir).ok()??.cluster_id);
     }
-    if backup.active_state == "failed" {
+    // systemd forgets a failure at a reboot, so the unit also leaves a mark.
+    let mark = Path::new(ORIGINS_DIR).join(format!("{}.failed", backup.name));
+    if backup.active_state == "failed" || timer.is_enabled && durable::exists(&mark) {
         facts.failed_backup = Some(format!(
             "the last nightly backup on this machine has failed; journalctl -u {0} says why. Once the node \
              is healthy, run: systemctl start {0}",

@@ -35,6 +35,16 @@ fn a_nightly_backup_that_cannot_begin_fires_until_one_succeeds() {
     assert!(!host.run("systemctl start aspen-backup").status.success());
     record(&host).assert_fired(&["AspenBackupServiceFailed"], "no access");
 
-    host.ok("chmod 700 /var/backups/aspen; systemctl start aspen-backup");
+    // Regression: a reboot made `aspenctl status` forget the failure.
+    host.reboot();
+    host.wait_until("aspenctl health");
+    let status = host.printed("runuser -u nobody -- aspenctl status");
+    assert!(
+        status.contains("nightly backup on this machine has failed"),
+        "{status}"
+    );
+    start_exporter(&host);
+
+    host.ok("chmod 700 /var/backups/aspen; systemctl start aspen-backup; aspenctl status");
     record(&host).assert_fired(&[], "the next backup");
 }
