@@ -115,6 +115,23 @@ fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     take_screenshots(&mut browser, "gone");
 }
 
+/// Regression: JavaScript rounded the index.
+#[test(slow)]
+fn the_page_shows_integers_above_2_to_the_53_exactly() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    let mut node = node_on(&dir)
+        .env("ASPEN_NODE__ID", "9007199254740993")
+        .start();
+    browser.navigate(&format!("http://{}/", node.ready()));
+    // IDs and indexes take the same path to the page.
+    browser.wait_for_text(&["node 9007199254740993 (this one)", "9,007,199,254,740,993"]);
+    browser.assert_no_errors();
+    node.stop().with(0);
+}
+
 /// Asserts what keyboards and screen readers need: labels, real headings and tables, and a natural
 /// tab order.
 fn assert_semantic_markup(browser: &mut Browser) {

@@ -18,6 +18,10 @@ const element = (name, text, className) => {
 
 // ---- How numbers are shown
 
+// A response's JSON. An integer above 2^53 stays text, because a number would round it.
+const json = async (response) =>
+  JSON.parse(await response.text(), (_, parsed, context) => (typeof parsed === "number" && parsed > Number.MAX_SAFE_INTEGER ? (context?.source ?? parsed) : parsed));
+
 const whole = new Intl.NumberFormat("en");
 const count = (n) => (n === null || n === undefined ? "none" : whole.format(n));
 const short = (n) =>
@@ -116,9 +120,12 @@ function lastScrub(scrub) {
   return scrub.damage ? element("dd", "failed, " + when, "bad") : when;
 }
 
+// A node that takes no part has no role in its cluster, whatever Raft calls it.
+const roleOf = (status) => (MEMBERSHIP_ADVICE[status.membership] ? status.membership : status.role);
+
 function node(status, samples) {
   $("name").textContent = "node " + status.node_id;
-  document.title = "Aspen node " + status.node_id + ": " + status.role;
+  document.title = "Aspen node " + status.node_id + ": " + roleOf(status);
   const { seconds, total, failed } = status.requests;
   const repair = !status.integrity.damage && status.integrity.history.last_repair;
   facts($("node"), [
@@ -139,7 +146,7 @@ function node(status, samples) {
   ]);
   const leader = status.leader === null ? "none known" : status.leader === status.node_id ? "this node" : "node " + status.leader;
   facts($("raft"), [
-    ["Role", status.role],
+    ["Role", roleOf(status)],
     ["Leader", leader],
     ["Term", count(status.term)],
     ["Last log entry", count(status.last_log_index)],
@@ -155,7 +162,7 @@ let counted = { at: -Infinity };
 
 async function statusWithRareCount() {
   const isDue = performance.now() - counted.at >= COUNT_MS;
-  const status = await (await request(isDue ? "/status?keys" : "/status")).json();
+  const status = await json(await request(isDue ? "/status?keys" : "/status"));
   if (isDue && status.storage) counted = { at: performance.now(), keys: status.storage.keys, applied: status.last_applied };
   return status;
 }
@@ -207,7 +214,7 @@ async function allMembers() {
   if (closed) return null;
   try {
     const answer = await request("/admin/members");
-    return answer.ok ? (await answer.json()).members : null;
+    return answer.ok ? (await json(answer)).members : null;
   } catch (error) {
     if (!(error instanceof Unauthorized)) throw error;
     closed = true;
@@ -326,6 +333,7 @@ function ownProblems(status, found) {
     ["Writes on this node wait: ", status.disk_stalled, "bad"],
     ["Nothing is applied: ", status.storage_locked, "bad"],
     ["The members hold different data: ", status.members_differ, "bad"],
+    ["The last reload was refused, so do not restart this node: ", status.reload_refused, "bad"],
     ["Watches are refused: ", status.watchers_exhausted, "bad"],
     ["Linearizable reads wait: ", status.behind, "warn"],
     ["Reads may become slow: ", found.wal?.message, "warn"],
@@ -565,6 +573,7 @@ async function refresh() {
     const { keys, seconds, backup } = status.migration;
     messages.push(["The migration is done: " + count(keys) + " keys copied and verified in " + time(seconds) + "." + (backup ? " The old data is kept as " + backup : ""), "good"]);
   }
+  if (status.restart_needed && !status.reload_refused) messages.push(["This node needs a restart to apply changes to " + status.restart_needed.join(", ") + ".", "warn"]);
   const advice = MEMBERSHIP_ADVICE[status.membership];
   if (advice) messages.push([advice(status), "warn"]);
   const isCorrupt = Boolean(status.integrity.damage);
@@ -590,7 +599,7 @@ async function refresh() {
   const standing = isCorrupt ? "corrupt" : health.status;
   const own = ready.status !== "ready" && standing === "healthy" ? [] : [[standing, GRADES[standing]]];
   const service = ready.status !== "ready" ? ["not ready", "bad"] : status.disk_full ? ["disk full", "bad"] : ["ready", "good"];
-  badges(...own, service, [status.role]);
+  badges(...own, service, [roleOf(status)]);
   notices(messages);
   node(status, samples);
   disk(status, samples);
