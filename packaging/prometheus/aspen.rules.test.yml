@@ -146,20 +146,157 @@ tests:
           - {labels: '{alertname="AspenCertificateExpires"}', value: 1}
           - {labels: '{alertname="AspenBackupFailed"}', value: 1}
 
-  - name: backups that are made, and then no more, by nodes that were restarted since
-    interval: 1h
+  - name: of four clusters, one has stopped its backups, one never had any, and one is a day old
+    interval: 1m
     input_series:
-      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", instance="a:8080"}', values: '0x24 86400x12 _x60'}
-      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", instance="b:8080"}', values: '3600x40 _x60'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="a:8080", cluster_id="old"}', values: '1x50'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="a:8080"}', values: '1x50'}
+      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", cluster="shop", instance="gone:8080"}', values: '-180000x5'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="gone:8080", cluster_id="old"}', values: '1x5'}
+      - {series: 'process_start_time_seconds{job="aspen", cluster="shop", instance="a:8080"}', values: '-900000x50'}
+      - {series: 'aspen_node_info{job="aspen", cluster="mail", instance="b:8080", cluster_id="none"}', values: '1x50'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="mail", instance="b:8080"}', values: '1x50'}
+      - {series: 'process_start_time_seconds{job="aspen", cluster="mail", instance="b:8080"}', values: '-900000x50'}
+      - {series: 'aspen_node_info{job="aspen", cluster="test", instance="c:8080", cluster_id="new"}', values: '1x50'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="test", instance="c:8080"}', values: '1x50'}
+      - {series: 'process_start_time_seconds{job="aspen", cluster="test", instance="c:8080"}', values: '-86400x50'}
+      - {series: 'aspen_node_info{job="aspen", cluster="web", instance="d:8080", cluster_id="good"}', values: '1x50'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="web", instance="d:8080"}', values: '1x50'}
+      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", cluster="web", instance="d:8080"}', values: '0x50'}
+      - {series: 'process_start_time_seconds{job="aspen", cluster="web", instance="d:8080"}', values: '-900000x50'}
     promql_expr_test:
-      - expr: count(ALERTS{alertname="AspenBackupOld"}) or vector(0)
-        eval_time: 71h
-        exp_samples: [{labels: '{}', value: 0}]
-      - expr: ALERTS{alertname="AspenBackupOld", alertstate="firing"}
-        eval_time: 74h
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 40m
         exp_samples:
-          - labels: 'ALERTS{alertname="AspenBackupOld", alertstate="firing", job="aspen", severity="warning"}'
-            value: 1
+          - {labels: '{alertname="AspenBackupOld", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AspenBackupMissing", cluster="mail"}', value: 1}
+
+  - name: after a restore, only the backups of the new cluster count
+    interval: 1m
+    input_series:
+      - {series: 'aspen_node_info{job="aspen", instance="a:8080", cluster_id="replaced"}', values: '1x5 stale'}
+      - {series: 'aspen_node_info{job="aspen", instance="a:8080", cluster_id="restored"}', values: '_x6 1x44'}
+      - {series: 'aspen_raft_has_leader{job="aspen", instance="a:8080"}', values: '1x50'}
+      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", instance="a:8080"}', values: '-172000x5 stale _x23 1800x20'}
+      - {series: 'process_start_time_seconds{job="aspen", instance="a:8080"}', values: '-900000x5 360x44'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster_id) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="AspenBackupMissing", cluster_id="restored"}', value: 1}
+      - expr: count by (alertname, cluster_id) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: []
+
+  - name: two clusters where there should be one, beside a cluster with a fenced node that leads itself
+    interval: 1m
+    input_series:
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="a:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="a:8080"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="b:8080", cluster_id="two"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="b:8080"}', values: '1x10'}
+      - {series: 'aspen_last_backup_timestamp_seconds{job="aspen", cluster="shop", instance="a:8080"}', values: '0x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="mail", instance="c:8080", cluster_id="three"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="mail", instance="c:8080"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="mail", instance="d:8080", cluster_id="four"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="mail", instance="d:8080"}', values: '1x10'}
+      - {series: 'aspen_raft_membership{job="aspen", cluster="mail", instance="d:8080", membership="barred"}', values: '1x10'}
+      - {series: 'aspen_raft_applied_index{job="aspen", cluster="mail", instance="d:8080"}', values: '2x10'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="AspenTwoClusters", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AspenMemberFenced", cluster="mail"}', value: 1}
+
+  - name: two clusters without the label cluster
+    interval: 1m
+    input_series:
+      - {series: 'aspen_node_info{job="aspen", instance="a:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", instance="a:8080"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", instance="b:8080", cluster_id="two"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", instance="b:8080"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="AspenTwoClusters", job="aspen"}', value: 1}
+
+  - name: nodes that take no part are critical only in a cluster without a leader
+    interval: 1m
+    input_series:
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="a:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="a:8080"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="empty:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="empty:8080"}', values: '0x10'}
+      - {series: 'aspen_raft_membership{job="aspen", cluster="shop", instance="empty:8080", membership="barred"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="removed:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="removed:8080"}', values: '0x10'}
+      - {series: 'aspen_raft_membership{job="aspen", cluster="shop", instance="removed:8080", membership="removed"}', values: '1x10'}
+      - {series: 'aspen_raft_quorum_age_seconds{job="aspen", cluster="shop", instance="removed:8080"}', values: '60x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="shop", instance="copying:8080", cluster_id="one"}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="shop", instance="copying:8080"}', values: '1x10'}
+      - {series: 'aspen_raft_membership{job="aspen", cluster="shop", instance="copying:8080", membership="joining"}', values: '1x10'}
+      - {series: 'aspen_node_info{job="aspen", cluster="mail", instance="alone:8080", cluster_id=""}', values: '1x10'}
+      - {series: 'aspen_raft_has_leader{job="aspen", cluster="mail", instance="alone:8080"}', values: '0x10'}
+      - {series: 'aspen_raft_membership{job="aspen", cluster="mail", instance="alone:8080", membership="joining"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="AspenMemberEmpty", instance="empty:8080"}', value: 1}
+          - {labels: '{alertname="AspenMemberRemoved", instance="removed:8080"}', value: 1}
+          - {labels: '{alertname="AspenMemberEmpty", instance="alone:8080"}', value: 1}
+          - {labels: '{alertname="AspenNoLeader", instance="alone:8080"}', value: 1}
+
+  - name: only a single node needs a backup for its repair
+    interval: 1m
+    input_series:
+      - {series: 'aspen_raft_log_meets_backup{job="aspen", instance="single:8080"}', values: '0x30'}
+      - {series: 'aspen_raft_members{job="aspen", instance="single:8080", kind="voter"}', values: '1x30'}
+      - {series: 'aspen_raft_members{job="aspen", instance="single:8080", kind="learner"}', values: '0x30'}
+      - {series: 'aspen_raft_log_meets_backup{job="aspen", instance="member:8080"}', values: '0x30'}
+      - {series: 'aspen_raft_members{job="aspen", instance="member:8080", kind="voter"}', values: '1x30'}
+      - {series: 'aspen_raft_members{job="aspen", instance="member:8080", kind="learner"}', values: '1x30'}
+      - {series: 'aspen_raft_log_meets_backup{job="aspen", instance="backed-up:8080"}', values: '0x10 1x20'}
+      - {series: 'aspen_raft_members{job="aspen", instance="backed-up:8080", kind="voter"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AspenRepairImpossible", instance="single:8080"}', value: 1}
+
+  - name: a node that has refused a reload is not told to restart
+    interval: 1m
+    input_series:
+      - {series: 'aspen_config_reload_refused{job="aspen", instance="refused:8080"}', values: '1x40'}
+      - {series: 'aspen_config_restart_needed{job="aspen", instance="refused:8080"}', values: '1x40'}
+      - {series: 'aspen_config_reload_refused{job="aspen", instance="waiting:8080"}', values: '0x40'}
+      - {series: 'aspen_config_restart_needed{job="aspen", instance="waiting:8080"}', values: '1x40'}
+      - {series: 'aspen_config_reload_refused{job="aspen", instance="restarted:8080"}', values: '0x40'}
+      - {series: 'aspen_config_restart_needed{job="aspen", instance="restarted:8080"}', values: '1x20 0x20'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AspenReloadRefused", instance="refused:8080"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="AspenReloadRefused", instance="refused:8080"}', value: 1}
+          - {labels: '{alertname="AspenRestartNeeded", instance="waiting:8080"}', value: 1}
+
+  - name: restarts in one cluster do not excuse the elections of another
+    interval: 1m
+    input_series:
+      - {series: 'aspen_raft_leader_changes_total{job="aspen", cluster="shop", instance="a:8080"}', values: '0x5 5x15'}
+      - {series: 'aspen_raft_leader_changes_total{job="aspen", cluster="mail", instance="b:8080"}', values: '0x5 5x15'}
+      - {series: 'process_start_time_seconds{job="aspen", cluster="mail", instance="b:8080"}', values: '0x5 300x15'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="AspenLeaderChanges", cluster="shop"}', value: 1}
 
   - name: a nightly backup that failed before any node knew of it, and one that did not
     interval: 1m

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
+use super::key_counter::KeyCounter;
 use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
@@ -18,7 +19,7 @@ use crate::config::values::BackupKind;
 use crate::migration::history::Record;
 use crate::migration::live_state::LiveHandle;
 use crate::protocol::api::responses::LiveMigration;
-use crate::raft::{Member, Node, RaftStatus};
+use crate::raft::{Consistency, Member, Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -33,6 +34,15 @@ pub(crate) struct EmptyStart {
     /// Whether the node was told to join a cluster. That cluster's data is then the right data,
     /// even if it has no key.
     pub(crate) joins: bool,
+}
+
+/// How the running node differs from its configuration, as of the last reload.
+#[derive(Clone, Default)]
+pub(super) struct LastReload {
+    /// Why the node has refused the configuration, or a part of it. A start would probably fail.
+    pub(super) refused: Option<String>,
+    /// The changed settings that only a restart applies.
+    pub(super) restart_needed: Vec<String>,
 }
 
 /// What the node is doing, as the API reports it.
@@ -142,6 +152,8 @@ struct SharedAppState {
     addresses: OnceLock<BTreeMap<u64, String>>,
     /// Until the node has data.
     empty_start: RwLock<Option<EmptyStart>>,
+    last_reload: RwLock<LastReload>,
+    keys: KeyCounter,
     description: OnceLock<Bytes>,
     stop: Notify,
     is_serving: watch::Sender<bool>,
@@ -160,6 +172,8 @@ impl Default for SharedAppState {
             backup_kind: OnceLock::new(),
             addresses: OnceLock::new(),
             empty_start: RwLock::default(),
+            last_reload: RwLock::default(),
+            keys: KeyCounter::default(),
             description: OnceLock::new(),
             stop: Notify::new(),
             is_serving: watch::Sender::new(false),
@@ -238,6 +252,37 @@ impl AppState {
             *self.0.empty_start.write() = None;
         }
         self.prior_data()
+    }
+
+    /// Records what the last reload has refused; nothing if there are no `errors`.
+    pub(crate) fn set_reload_errors(&self, errors: &[String]) {
+        self.0.last_reload.write().refused = (!errors.is_empty()).then(|| errors.join(" "));
+    }
+
+    pub(crate) fn set_restart_needed(&self, settings: &[&str]) {
+        let settings = settings.iter().map(ToString::to_string);
+        self.0.last_reload.write().restart_needed = settings.collect();
+    }
+
+    pub(super) fn last_reload(&self) -> LastReload {
+        self.0.last_reload.read().clone()
+    }
+
+    /// The number of keys at the last count, if it is known.
+    pub(super) async fn recent_key_count(&self, node: Node) -> Option<u64> {
+        // A count would compete with the copy, or meet the same corruption again and again.
+        if node.is_migrating() || node.is_corrupt() {
+            return None;
+        }
+        let applied = node.last_applied().map_or(0, |last| last.index);
+        let app = self.clone();
+        let count = async move {
+            tokio::select! {
+                keys = node.count_keys(String::new(), Consistency::Stale) => keys.ok(),
+                () = app.until_stopping() => None,
+            }
+        };
+        self.0.keys.refresh(applied, count).await
     }
 
     /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.

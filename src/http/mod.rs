@@ -10,6 +10,7 @@
 
 mod access;
 mod app_state;
+mod key_counter;
 mod listener;
 mod messages;
 mod middleware;

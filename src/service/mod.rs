@@ -134,7 +134,8 @@ impl Lifecycle {
     /// Reloads the configuration in the background, while the node is still starting.
     fn reload(&self) {
         let configuration = Arc::clone(&self.configuration);
-        tokio::spawn(blocking(move || configuration.reload(None)));
+        let app_state = self.app_state.clone();
+        tokio::spawn(blocking(move || configuration.reload(None, &app_state)));
     }
 }
 

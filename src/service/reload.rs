@@ -3,6 +3,7 @@
 
 use std::mem::discriminant;
 use std::path::PathBuf;
+use std::slice;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -10,15 +11,15 @@ use tokio::sync::watch;
 
 use super::{NodeArguments, api_protection, own_credentials};
 use crate::config::LoadedConfig;
-use crate::config::settings::{ClusterSection, HttpSection, MigrationSection, Settings};
+use crate::config::settings::{HttpSection, MigrationSection, Settings};
 use crate::config::values::Protection;
 use crate::fs::{durable, names};
-use crate::http::ListenerAccess;
+use crate::http::{AppState, ListenerAccess};
 use crate::migration::history;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
 use crate::protocol::member_settings::ApiProtection;
-use crate::raft::Node;
+use crate::raft::{self, Node};
 use crate::telemetry::{self, Chain, counters, events};
 
 /// The arguments and configuration of the start, and the components that a reload updates.
@@ -77,8 +78,8 @@ impl Configuration {
 
     /// Applies the settings that can change while the node runs, and logs those that need a
     /// restart. `node` is `None` during the start. Errors are logged and returned, except a failure
-    /// to reopen the log file, which is only logged.
-    pub(super) fn reload(&self, node: Option<&Node>) -> Vec<String> {
+    /// to reopen the log file, which is only logged. `app_state` gets the result before the log does.
+    pub(super) fn reload(&self, node: Option<&Node>, app_state: &AppState) -> Vec<String> {
         let mut file_had_values = self.file_had_values.lock();
         let is_log_reopened = self.reopen_log();
         let file = self.loaded.file.as_ref();
@@ -86,6 +87,7 @@ impl Configuration {
         let loaded = match self.load_current(&mut file_had_values) {
             Ok(loaded) => loaded,
             Err(reason) => {
+                app_state.set_reload_errors(slice::from_ref(&reason));
                 tracing::error!(
                     target: "aspen::service::reload",
                     MESSAGE_ID = events::NOT_RELOADED,
@@ -98,6 +100,7 @@ impl Configuration {
         super::private_files::close_secrets(&loaded);
         if let Err(error) = self.log.set_filter(&loaded.settings.log.filter) {
             let reason = format!("The log filter was not reloaded: {}", Chain(&error));
+            app_state.set_reload_errors(slice::from_ref(&reason));
             tracing::error!(
                 target: "aspen::service::reload",
                 MESSAGE_ID = events::NOT_RELOADED,
@@ -112,16 +115,28 @@ impl Configuration {
             self.record_closed_keys(&loaded.settings.http);
         }
         let http = self.reload_certificate(&loaded.settings.http);
-        let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
-        if let Err(error) = own_credentials::require_current(&loaded) {
+        let peers = self.reload_peer_credentials(node, &loaded.settings);
+        let mut errors = Vec::from_iter(http.clone().err().into_iter().chain(peers.clone().err()));
+        let (old, new) = (&self.loaded.settings, &loaded.settings);
+        let mut needs_restart = old.changes_that_need_a_restart(new);
+        if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
+            // A node that is still starting uses the secret and certificates of the old settings.
+            needs_restart.push("[cluster]");
+        }
+        let outdated = own_credentials::require_current(&loaded).err();
+        // A restart is the fix for those, so they must not count as a reason against it.
+        needs_restart.extend(outdated.is_some().then_some("the unit's credentials"));
+        app_state.set_restart_needed(&needs_restart);
+        app_state.set_reload_errors(&errors);
+        if let Some(error) = outdated {
             tracing::error!(
                 target: "aspen::service::reload",
                 MESSAGE_ID = events::NOT_RELOADED,
                 ASPEN_CONFIG = file,
                 "Reloaded only in part. {error}"
             );
-            let others = http.err().into_iter().chain(peers.err());
-            return others.chain([error.to_string()]).collect();
+            errors.push(error.to_string());
+            return errors;
         }
         let log_file = match self.loaded.settings.log.file {
             Some(_) if is_log_reopened => ", log file",
@@ -136,7 +151,6 @@ impl Configuration {
             }
             _ => ", tokens",
         };
-        let (old, new) = (&self.loaded.settings, &loaded.settings);
         let share = if node.is_some_and(Node::is_migrating) {
             format!(
                 ", a share of {} % for the migration",
@@ -145,11 +159,6 @@ impl Configuration {
         } else {
             String::new()
         };
-        let mut needs_restart = old.changes_that_need_a_restart(new);
-        if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
-            // A node that is still starting uses the secret and certificates of the old settings.
-            needs_restart.push("[cluster]");
-        }
         let restart_note = if needs_restart.is_empty() {
             "nothing needs a restart".to_owned()
         } else {
@@ -162,7 +171,7 @@ impl Configuration {
             "Reloaded: log filter {:?}{log_file}{credentials}{share}; {restart_note}",
             loaded.settings.log.filter
         );
-        http.err().into_iter().chain(peers.err()).collect()
+        errors
     }
 
     /// `[migration]` as a restart would find it; as it was, if the configuration is now invalid.
@@ -256,16 +265,19 @@ impl Configuration {
         }
     }
 
-    /// Reads the certificate again, unless a change in `[http]` needs a restart. Returns whether it
-    /// did, or the error message.
+    /// Applies the certificate, or only checks it if a change in `[http]` needs a restart. Returns whether
+    /// it was applied, or the error message.
     fn reload_certificate(&self, newer: &HttpSection) -> Result<bool, String> {
-        if self.loaded.settings.http.needs_a_restart_for(newer) {
-            return Ok(false);
-        }
-        match self.access.reload_certificate(newer) {
+        let applies = !self.loaded.settings.http.needs_a_restart_for(newer);
+        let read = if applies {
+            self.access.reload_certificate(newer)
+        } else {
+            ListenerAccess::check_certificate(newer)
+        };
+        match read {
             Ok(warnings) => {
                 warn_of_certificate(newer, &warnings);
-                Ok(true)
+                Ok(applies)
             }
             Err(error) => {
                 let reason = format!("The certificate in use stays: {}", Chain(&error));
@@ -281,27 +293,30 @@ impl Configuration {
     }
 
     /// Applies new peer certificates or a new secret. Switching between certificates and a secret
-    /// needs a restart. Returns whether the node now uses what `newer` says, or the error message.
+    /// needs a restart, and certificates that wait for it are only checked. Returns whether the node now
+    /// uses what `settings` say, or the error message.
     fn reload_peer_credentials(
         &self,
         node: Option<&Node>,
-        newer: &ClusterSection,
+        settings: &Settings,
     ) -> Result<bool, String> {
         let old = self.loaded.settings.cluster.protection();
-        let (node, newer) = match (node, old, newer.protection()) {
-            (_, None, None) => return Ok(true),
+        let read = match (node, old, settings.cluster.protection()) {
+            (_, None, None) => Ok(true),
             (Some(node), Some(old), Some(newer)) if discriminant(&old) == discriminant(&newer) => {
-                (node, newer)
+                node.renew(&newer).map(|()| true)
             }
-            _ => return Ok(false),
+            (_, _, Some(newer @ Protection::Certificates(_))) => {
+                raft::check_protection(settings.node.id, &newer).map(|_| false)
+            }
+            _ => Ok(false),
         };
-        let Err(error) = node.renew(&newer) else {
-            return Ok(true);
+        let error = match read {
+            Ok(is_applied) => return Ok(is_applied),
+            Err(error) => error,
         };
-        let certificate = match &newer {
-            Protection::Certificates(files) => Some(files.certificate.display().to_string()),
-            Protection::Secret { .. } => None,
-        };
+        let certificate = settings.cluster.tls_certificate.as_ref();
+        let certificate = certificate.map(|file| file.display().to_string());
         let reason = format!(
             "The peer certificate or secret in use stays: {}",
             Chain(&error)

@@ -170,7 +170,11 @@ pub(crate) fn status(
     let notes: Vec<_> = survey
         .nodes
         .values()
-        .flat_map(notes_on_corruption)
+        .flat_map(|node| {
+            note_on_restart(node)
+                .into_iter()
+                .chain(notes_on_corruption(node))
+        })
         .collect();
     if json {
         output::json(&json!({
@@ -237,6 +241,19 @@ fn ready_nodes(client: &Client, survey: &MemberReports) -> BTreeSet<u64> {
     let ready = survey.nodes.keys().zip(ready);
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
     ready.map(|(id, _)| *id).collect()
+}
+
+/// This is no problem, because a script that restarts one node at a time waits until there is none.
+fn note_on_restart(node: &ReachableNode) -> Option<String> {
+    let status = &node.status;
+    (!status.restart_needed.is_empty() && status.reload_refused.is_none()).then(|| {
+        format!(
+            "node {} needs a restart to apply changes to {}. Run `aspenctl rolling-restart`, or restart \
+             one node at a time",
+            status.node_id,
+            status.restart_needed.join(", ")
+        )
+    })
 }
 
 /// What is no problem now, but may become one.
@@ -338,6 +355,10 @@ struct MemberRow {
     keys: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     live_migration: Option<LiveMigration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reload_refused: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    restart_needed: Vec<String>,
     last_applied: Option<u64>,
     lag: Option<u64>,
     last_heard_ms: Option<u64>,
@@ -354,7 +375,8 @@ fn row(
     let role = match (leader == Some(id), member, status) {
         (true, _, _) => "leader".to_owned(),
         (_, None, Some(status)) => status.membership.clone(),
-        (_, _, Some(status)) => status.role.clone(),
+        // A node that takes no part may have lost its data, and with that all it knew of its role.
+        (_, _, Some(status)) if status.is_member() => status.role.clone(),
         (_, Some(member), _) => member.membership().to_owned(),
         _ => "-".to_owned(),
     };
@@ -369,6 +391,8 @@ fn row(
         data_dir: status.and_then(|status| status.storage.data_dir.clone()),
         keys: status.and_then(|status| status.storage.keys),
         live_migration: status.and_then(|status| status.live_migration.clone()),
+        reload_refused: status.and_then(|status| status.reload_refused.clone()),
+        restart_needed: status.map_or_default(|status| status.restart_needed.clone()),
         last_applied: status.and_then(|status| status.last_applied),
         lag: member.and_then(|member| member.lag).filter(|_| !fenced),
         last_heard_ms: member.and_then(|member| member.last_heard_ms),
@@ -419,6 +443,12 @@ fn problems_of_node(
         problems.push(format!(
             "has started empty, although data was found in {prior_data}. If that is its data, \
              stop it before it takes writes, and check node.data_dir"
+        ));
+    }
+    if let Some(reason) = &status.reload_refused {
+        problems.push(format!(
+            "has refused its last reload. Do not restart it, because it would probably not start again. \
+             Fix this, and reload the node: {reason}"
         ));
     }
     let reported = [

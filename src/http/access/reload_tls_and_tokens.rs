@@ -55,6 +55,14 @@ impl ListenerAccess {
         }
     }
 
+    /// Like [`Self::reload_certificate`], but for a listener that only a restart creates.
+    pub(crate) fn check_certificate(settings: &HttpSection) -> Result<Vec<String>, TlsError> {
+        match settings.tls() {
+            Some((certificate, key)) => ListenerTls::check(certificate, key),
+            None => Ok(Vec::new()),
+        }
+    }
+
     pub(crate) fn set_limit(&self, settings: &HttpSection) {
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);

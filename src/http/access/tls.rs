@@ -34,6 +34,11 @@ impl ListenerTls {
         Ok(warnings)
     }
 
+    /// Reads the files as [`Self::load`] does, without using them.
+    pub(crate) fn check(certificate: &Path, key: &Path) -> Result<Vec<String>, TlsError> {
+        Ok(certificate::read_own(certificate, key, NAMES, SystemTime::now())?.warnings)
+    }
+
     /// An acceptor with the current certificate, for one handshake.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         let config = self.0.read();

@@ -36,6 +36,9 @@ use crate::raft::{Node, RaftStatus, RequestError};
 /// become slow.
 const WAL_UNHEALTHY_BYTES: u64 = 500_000_000;
 const LARGE_WAL_ADVICE: &str = "the write-ahead log grows: end long-running reads of the database, then POST /admin/checkpoint";
+/// Without the reason: that may quote the configuration, and `/readyz` needs no token.
+const RELOAD_REFUSED: &str =
+    "its last reload was refused, so it would probably not start again; aspenctl status says why";
 /// How long `/readyz` waits for each of its two checks: that a majority follows the leader, and
 /// that a restart is safe. It is less than the usual timeout of probes.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -184,6 +187,7 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
 /// Whether the node serves linearizable requests, and knows of no corruption.
 /// With `restart`, also whether the cluster can
 /// continue without this node: all other voters take part, have caught up, and form a majority.
+/// That check also fails after a refused reload, because the node would probably not start again.
 #[utoipa::path(get, path = "/readyz", tag = "health",
     params(("restart" = Option<bool>, Query, description = "Also checks whether a restart is safe; without a value it means `true`"),
         ("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
@@ -198,7 +202,7 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
     let (is_ready, checks) = match app.phase() {
         NodePhase::Serving(node) => {
             let restart = if check_restart {
-                Some(restart_blocker(&node).await)
+                Some(restart_blocker(&app, &node).await)
             } else {
                 None
             };
@@ -223,7 +227,10 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
 }
 
 /// Why the node must not restart now, or why that is unknown; `None` if it may restart.
-async fn restart_blocker(node: &Node) -> Option<String> {
+async fn restart_blocker(app: &AppState, node: &Node) -> Option<String> {
+    if app.last_reload().refused.is_some() {
+        return Some(RELOAD_REFUSED.to_owned());
+    }
     match timeout(READY_TIMEOUT, node.may_restart()).await {
         Ok(Ok(blocker)) => blocker,
         Ok(Err(error)) => Some(error.to_string()),

@@ -34,14 +34,19 @@ use crate::raft::RaftStatus;
 
 impl RequestMetrics {
     /// Encodes all metrics in the OpenMetrics format.
-    fn text(&self, app: &AppState, status: Option<&RaftStatus>) -> Result<String, std::fmt::Error> {
+    fn text(
+        &self,
+        app: &AppState,
+        status: Option<&RaftStatus>,
+        keys: Option<u64>,
+    ) -> Result<String, std::fmt::Error> {
         let in_flight = app.limits().in_flight();
         self.in_flight
             .set(i64::try_from(in_flight).unwrap_or(i64::MAX));
         let mut text = String::with_capacity(32 << 10);
         encode_registry(&mut text, &self.registry)?;
         encode_registry(&mut text, &counters::registry())?;
-        encode_registry(&mut text, &node::registry(app, status))?;
+        encode_registry(&mut text, &node::registry(app, status, keys))?;
         encode_registry(&mut text, &process::registry())?;
         if let Some(status) = status {
             legacy::metrics::encode(&mut text, status)?;
@@ -61,13 +66,18 @@ pub(crate) async fn metrics(
     State(app): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let status = match app.phase() {
+    let (status, keys) = match app.phase() {
         // `status` fails only if the node began to stop just now. Its metrics are then left out.
-        NodePhase::Serving(_) => app.status().await.ok(),
-        _ => None,
+        NodePhase::Serving(node) => {
+            tokio::join!(
+                async { app.status().await.ok() },
+                app.recent_key_count(node)
+            )
+        }
+        _ => (None, None),
     };
     let wants_open_metrics = format::wants_open_metrics(&headers);
-    let text = PROCESS.run(move || app.metrics().text(&app, status.as_ref()));
+    let text = PROCESS.run(move || app.metrics().text(&app, status.as_ref(), keys));
     let text = text.await.map_err(|_| ApiError::overloaded())?;
     let text = text.map_err(|_| ApiError::overloaded())?;
     let (kind, text) = if wants_open_metrics {
@@ -138,7 +148,7 @@ mod tests {
         refusals::register("client");
         let series = app.metrics().route("/");
         series.record_response(0, StatusCode::OK, Duration::ZERO);
-        let mut text = app.metrics().text(&app, Some(&status)).unwrap();
+        let mut text = app.metrics().text(&app, Some(&status), Some(1)).unwrap();
         let mut of_running_node = Registry::with_prefix("aspen");
         node::watch_and_expiry(&mut of_running_node, 0, 0);
         encode_registry(&mut text, &of_running_node).unwrap();
@@ -202,7 +212,7 @@ mod tests {
             .record_response(0, StatusCode::SERVICE_UNAVAILABLE, time);
         let recent = metrics.recent();
         assert_eq!((recent.total, recent.failed), (5, 1));
-        let text = metrics.text(&app, None).unwrap();
+        let text = metrics.text(&app, None, None).unwrap();
         for line in [
             r#"aspen_http_requests_total{method="GET",route="/api/kv/{key}",status="200"} 3"#,
             r#"aspen_http_requests_total{method="PUT",route="/api/kv/{key}",status="507"} 1"#,
@@ -226,7 +236,9 @@ mod tests {
     #[test]
     fn positions_and_sizes_are_reported_and_unknown_values_are_left_out() {
         let metrics = RequestMetrics::new("1", 0.0);
-        let text = metrics.text(&AppState::default(), Some(&status())).unwrap();
+        let text = metrics
+            .text(&AppState::default(), Some(&status()), None)
+            .unwrap();
         for line in [
             "aspen_raft_term 5",
             "aspen_raft_is_leader 1",
@@ -253,6 +265,7 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
         assert!(!text.contains("aspen_raft_purged_index"), "{text}");
+        assert!(!text.contains("aspen_keys"), "{text}");
         assert!(!text.contains(r#"lag_entries{member="1""#), "{text}");
     }
 
@@ -266,7 +279,7 @@ mod tests {
             total: 1234,
             ..Default::default()
         }));
-        let text = app.metrics().text(&app, None).unwrap();
+        let text = app.metrics().text(&app, None, None).unwrap();
         for line in [
             r#"aspen_node_phase{phase="migrating"} 1"#,
             r#"aspen_migration_step{step="copy"} 1"#,
@@ -275,14 +288,14 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
         app.set(NodePhase::Starting);
-        let text = app.metrics().text(&app, None).unwrap();
+        let text = app.metrics().text(&app, None, None).unwrap();
         assert!(!text.contains("aspen_migration_"), "{text}");
     }
 
     #[test]
     fn every_series_has_its_help_and_its_type_once() {
         let text = RequestMetrics::new("1", 0.0)
-            .text(&AppState::default(), Some(&status()))
+            .text(&AppState::default(), Some(&status()), None)
             .unwrap();
         let lines = || text.lines().filter(|line| !line.starts_with('#'));
         assert!(lines().count() > 15, "{text}");

@@ -55,6 +55,8 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
     body.signs_of_data = app.refresh_prior_data(&node).await;
+    let reload = app.last_reload();
+    (body.reload_refused, body.restart_needed) = (reload.refused, reload.restart_needed);
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_response::json(StatusCode::OK, &body))
@@ -116,6 +118,8 @@ fn body(
         token_settings: None,
         unit: None,
         signs_of_data: None,
+        reload_refused: None,
+        restart_needed: Vec::new(),
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
         requests: responses::RecentRequests::default(),

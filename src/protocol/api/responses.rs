@@ -230,6 +230,13 @@ pub(crate) struct Status {
     /// Only while this node has no data, if it has started empty beside signs of some: their paths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) signs_of_data: Option<String>,
+    /// Only if the last reload was refused, wholly or in part: a message with the reason. The next start
+    /// would probably fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reload_refused: Option<String>,
+    /// The settings or sections that a reload has found changed, and that only a restart applies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) restart_needed: Vec<String>,
     /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,
@@ -399,7 +406,7 @@ pub(crate) struct Checks {
     /// Only if the node is barred or was removed from its cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Check>,
-    /// Whether the cluster stays available while this node restarts.
+    /// Whether the cluster stays available while this node restarts, and its last reload has succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restart: Option<Check>,
     /// The size of SQLite's write-ahead log.

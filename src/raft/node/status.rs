@@ -231,6 +231,9 @@ impl Node {
             role: if lost_majority {
                 // openraft still calls this node the leader, but it has no majority.
                 role(ServerState::Candidate)
+            } else if own_membership == "barred" && metrics.membership_config.log_id().is_none() {
+                // openraft calls every node without data a learner, also a voter that has lost its disk.
+                role(ServerState::Follower)
             } else {
                 role(metrics.state)
             },

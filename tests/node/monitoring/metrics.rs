@@ -145,6 +145,31 @@ fn the_metrics_count_writes_syncs_requests_and_checkpoints() {
     node.stop().with(0);
 }
 
+#[test]
+fn the_number_of_keys_follows_the_writes() {
+    let dir = scratch();
+    let backend = common::seed::one_of(["sqlite", "redb", "memory"])[0];
+    let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
+    let address = node.ready();
+    let wait_for = |keys: u64| {
+        let line = format!("\naspen_keys {keys}\n");
+        until(
+            || get(address, "/metrics"),
+            |scrape| scrape.body.contains(&line),
+        );
+    };
+    for key in ["a", "b", "a"] {
+        put(address, key, "value");
+    }
+    wait_for(2);
+    assert_eq!(
+        send_request(address, "DELETE", "/api/kv/a", None).status,
+        200
+    );
+    wait_for(1);
+    node.stop().with(0);
+}
+
 /// Regression: the reserve of descriptors had a fixed size. A large pool used it up, so clients
 /// could take the descriptors that SQLite, backups and peers need.
 #[test]
@@ -218,7 +243,8 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     }
     let scrape = || send_request(cluster.address(leader), "GET", "/metrics", None);
     let scrape = until(scrape, |response| {
-        response.body.contains("aspen_raft_member_lag_entries{")
+        let has = |name| response.body.contains(name);
+        has("aspen_raft_member_lag_entries{") && has("\naspen_keys ")
     });
     let mut all = names(&scrape.body);
     for id in cluster.ids() {

@@ -21,6 +21,8 @@ use crate::telemetry::counters;
 const PHASES: [&str; 4] = ["starting", "migrating", "serving", "stopping"];
 /// The values of the label `role`.
 const ROLES: [&str; 5] = ["leader", "follower", "candidate", "learner", "stopped"];
+/// The values of the label `membership`.
+const MEMBERSHIPS: [&str; 5] = ["voter", "learner", "joining", "removed", "barred"];
 
 /// Gauges that differ in one label.
 type Labelled = Family<[(&'static str, String); 1], Gauge>;
@@ -28,7 +30,7 @@ type Labelled = Family<[(&'static str, String); 1], Gauge>;
 /// Gauges of seconds that differ in one label.
 type SecondsByLabel = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
-pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry {
+pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>, keys: Option<u64>) -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
     let phase = app.phase();
@@ -47,6 +49,11 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
         let failed = ConstGauge::new(u64::from(live.error.is_some()));
         let help = "Whether the live migration has failed, and waits for an operator";
         aspen.register("migration_failed", help, failed);
+    }
+    configuration(aspen.sub_registry_with_prefix("config"), app);
+    if let Some(keys) = keys {
+        let help = "Keys on this node at the last count";
+        aspen.register("keys", help, ConstGauge::new(keys));
     }
     if let Some(record) = app.migration() {
         migrated(aspen, record);
@@ -70,6 +77,16 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
         watch_and_expiry(aspen, node.oldest_watchable(), node.expiring_keys() as u64);
     }
     registry
+}
+
+fn configuration(config: &mut Registry, app: &AppState) {
+    let reload = app.last_reload();
+    let refused = ConstGauge::new(u64::from(reload.refused.is_some()));
+    let help = "Whether the last reload was refused, so that the next start would probably fail";
+    config.register("reload_refused", help, refused);
+    let needed = ConstGauge::new(u64::from(!reload.restart_needed.is_empty()));
+    let help = "Whether a reload has found changed settings that only a restart applies";
+    config.register("restart_needed", help, needed);
 }
 
 pub(super) fn watch_and_expiry(aspen: &mut Registry, oldest_index: u64, expiring_keys: u64) {
@@ -172,6 +189,9 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
     }
     let help = "The Raft role of this node: 1 for the current role, 0 for the others";
     raft.register("role", help, one_of("role", &ROLES, status.role));
+    let help = "The membership of this node: 1 for the current one, 0 for the others. A fenced node is barred";
+    let membership = one_of("membership", &MEMBERSHIPS, status.membership);
+    raft.register("membership", help, membership);
     if let Some(milliseconds) = status.quorum_age_ms {
         #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
         let seconds = ConstGauge::new(milliseconds as f64 / 1000.0);

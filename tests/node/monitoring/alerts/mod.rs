@@ -2,6 +2,8 @@
 //! it, and none fires on a healthy cluster.
 
 mod backup_service;
+mod configuration;
+mod membership;
 #[cfg(debug_assertions)] // release builds cannot be held
 mod migration;
 mod recording;

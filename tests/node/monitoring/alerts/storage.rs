@@ -220,5 +220,5 @@ fn a_node_that_has_never_scrubbed_fires() {
     recording.began += 3.1 * DAY;
     recording
         .idle(121)
-        .assert_fired(&["AspenScrubOld"], "after three days");
+        .assert_fired(&["AspenBackupMissing", "AspenScrubOld"], "after three days");
 }
