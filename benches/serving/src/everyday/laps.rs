@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long the operation is repeated.
-pub(super) const TURN: Duration = Duration::from_millis(300);
+pub(super) const TURN: Duration = Duration::from_millis(200);
 
 /// Yields the numbers of the repetitions until the turn is over. Number 0 opens connections and fills
 /// caches, so it is not timed.
