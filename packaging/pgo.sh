@@ -27,7 +27,8 @@ find_llvm_profdata() {
 }
 
 # train FILE: writes the profile. Code that the training never runs is optimised for size, so it
-# needs each way in which a node serves. Its values have another size than those of the manual's figures.
+# needs each way in which a node serves: `compare` and `encryption` write as the libraries do, and the others
+# have plain puts. Its values have another size than those of the manual's figures.
 train() {
   local node=$pgo_dir/instrumented/$profile/aspen-node work=$pgo_dir/training scenario scenarios=() raw
   # Build scripts are instrumented too. Their counts go to `ignored`.
@@ -36,7 +37,7 @@ train() {
   rm -rf "$work" "$pgo_dir/ignored"
   mkdir -p "$work"
   for scenario in compare encryption raw watch scrub migration; do scenarios+=(--scenario "$scenario"); done
-  echo "Training the node, which takes about two minutes. The benchmark's tables go to $pgo_dir/training.log."
+  echo "Training the node, which takes about three minutes. The benchmark's tables go to $pgo_dir/training.log."
   (
     # There are a thousand watchers.
     ulimit -n "$(ulimit -Hn)"
