@@ -13,7 +13,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::{Builder, scope, sleep};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -134,6 +134,11 @@ impl Connection {
             (self.endpoint_states.lock(), self.endpoints.to_vec());
         order.sort_by_key(|endpoint| !endpoint_states.checked.contains(endpoint));
         endpoint_states.order = order;
+        // The first write then need not ask for an index.
+        if let Some(status) = responses.iter().flatten().next() {
+            let index = status["last_applied"].as_u64();
+            self.observed.lock().note_index(index);
+        }
         Ok(responses)
     }
 
@@ -154,7 +159,7 @@ impl Connection {
 
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub fn write<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, Error> {
-        let key = format!("aspen-{:032x}", rand::random::<u128>());
+        let key = idempotency_key(SystemTime::now());
         let mut retries = Retries::default();
         // A repetition would only queue behind a large write. The node gives up if that stops flowing.
         if request.body.map_or(0, |body| body.to_string().len()) > LARGE_WRITE_BYTES {
@@ -190,6 +195,14 @@ impl Connection {
         }
         endpoint_states.note(endpoint, status)
     }
+}
+
+/// A new key: 48 bits of Unix milliseconds, and 128 random bits. The nodes keep these keys sorted, and
+/// add one at the end much faster than at a random place. So a wrong clock only costs speed.
+fn idempotency_key(now: SystemTime) -> String {
+    let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH);
+    let milliseconds = since_epoch.unwrap_or_default().as_millis() % (1 << 48);
+    format!("{milliseconds:012x}{:032x}", rand::random::<u128>())
 }
 
 /// One request, with all its attempts.
@@ -472,5 +485,27 @@ impl<'a> Call<'a> {
             }
         }
         Error::new(Cause::NoAnswer(silent))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idempotency_key_begins_with_the_time_and_is_unique_whatever_the_clock_says() {
+        let epoch = SystemTime::UNIX_EPOCH;
+        for (now, start) in [
+            (
+                epoch + Duration::from_millis(0x01a2_b3c4_d5e6),
+                "01a2b3c4d5e6",
+            ),
+            (epoch - Duration::from_secs(1), "000000000000"),
+            (epoch + Duration::from_millis((1 << 48) + 1), "000000000001"),
+        ] {
+            let key = idempotency_key(now);
+            assert!(key.starts_with(start) && key.len() == 44, "{key}");
+            assert_ne!(key, idempotency_key(now));
+        }
     }
 }
