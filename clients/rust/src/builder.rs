@@ -138,6 +138,7 @@ impl ClientBuilder {
             connection: Connection::new(sender, urls, Caller::Application),
             // A deadline must not overflow.
             timeout: Some(self.timeout.min(Duration::from_secs(u32::MAX.into()))),
+            is_stale: false,
         })
     }
 

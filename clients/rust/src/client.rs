@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::internal::connection::Connection;
-use crate::internal::request::{HttpRequest, encoded};
+use crate::internal::request::{HttpRequest, STALE, encoded};
 use crate::internal::retry::PAUSE;
 use crate::list::Pair;
 use crate::{Batch, ClientBuilder, Entry, Error, ErrorKind};
@@ -17,12 +17,14 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(4);
 
 /// A client of one cluster. Threads can share it, and its clones use the same connections.
 ///
-/// Reads are linearizable. A write is applied at most once, however often the client has to send it.
+/// Reads are linearizable, unless you ask for [stale](Self::stale) ones. A write is applied at most once,
+/// however often the client has to send it.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) connection: Connection,
     /// `None` for `aspenctl`, whose connection has its own limits.
     pub(crate) timeout: Option<Duration>,
+    pub(crate) is_stale: bool,
 }
 
 #[derive(Deserialize)]
@@ -54,12 +56,35 @@ impl Client {
         Self {
             connection,
             timeout: None,
+            is_stale: false,
+        }
+    }
+
+    /// A clone whose [`get`](Self::get), [`list`](Self::list), [`count`](Self::count) and
+    /// [`snapshot`](Self::snapshot) need no quorum. They read one node's data, however old it is, so a
+    /// later call can return older data. A [`mirror`](Self::mirror) begins with such data, and catches up
+    /// when the cluster is back.
+    ///
+    /// Writes, [`update`](Self::update), locks and watches still need a quorum.
+    #[must_use]
+    pub fn stale(&self) -> Self {
+        Self {
+            is_stale: true,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn linearizable(&self) -> Self {
+        Self {
+            is_stale: false,
+            ..self.clone()
         }
     }
 
     /// The value of a key, or `None` if the key does not exist.
     pub fn get(&self, key: &str) -> Result<Option<String>, Error> {
-        Ok(read(&self.timed(), key)?.map(|entry| entry.value))
+        let target = self.with_consistency(key_path(key)?);
+        Ok(read(&self.timed(), &target)?.map(|entry| entry.value))
     }
 
     /// Sets a key, and removes its TTL if it has one. Returns the index of the write.
@@ -97,7 +122,7 @@ impl Client {
         let (connection, mut backoff) = (self.timed(), FIRST_BACKOFF);
         let has_time = |backoff: Duration| connection.sender.limit() > Some(2 * backoff);
         loop {
-            let old = read(&connection, key)?;
+            let old = read(&connection, &key_path(key)?)?;
             let new = change(old.as_ref().map(|entry| entry.value.as_str()));
             let mut batch = match old.as_ref().and_then(|entry| entry.ttl) {
                 Some(ttl) => Batch::new().put_with_ttl(key, &new, ttl),
@@ -113,6 +138,15 @@ impl Client {
             sleep(backoff.mul_f64(rand::random()));
             backoff = PAUSE.min(2 * backoff);
         }
+    }
+
+    /// Completes the target of a read.
+    pub(crate) fn with_consistency(&self, target: String) -> String {
+        if !self.is_stale {
+            return target;
+        }
+        let separator = if target.contains('?') { '&' } else { '?' };
+        format!("{target}{separator}{STALE}")
     }
 
     /// The connection for a call whose time limit starts now.
@@ -143,8 +177,8 @@ pub(crate) fn key_path(key: &str) -> Result<String, Error> {
     Ok(format!("/api/kv/{}", encoded(key)))
 }
 
-fn read(connection: &Connection, key: &str) -> Result<Option<Entry>, Error> {
-    match connection.get::<Pair>(&key_path(key)?) {
+fn read(connection: &Connection, target: &str) -> Result<Option<Entry>, Error> {
+    match connection.get::<Pair>(target) {
         Err(error) if error.code() == Some("key_not_found") => Ok(None),
         response => Ok(Some(response?.body.into_entry())),
     }

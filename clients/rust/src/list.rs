@@ -77,6 +77,7 @@ impl Client {
             count: u64,
         }
         let target = format!("/api/count?prefix={}", encoded(prefix));
+        let target = self.with_consistency(target);
         Ok(self.timed().get::<Count>(&target)?.body.count)
     }
 
@@ -85,7 +86,7 @@ impl Client {
         if let Some(after) = after {
             target += &format!("&after={}", encoded(after));
         }
-        self.timed().get(&target)
+        self.timed().get(&self.with_consistency(target))
     }
 }
 

@@ -32,6 +32,7 @@ pub struct Snapshot {
 #[derive(Debug)]
 #[must_use]
 pub struct Mirror {
+    /// Never stale: if the mirror read the keys again from a node that is behind, it would go back in time.
     client: Client,
     prefix: String,
     watch: Watch,
@@ -52,13 +53,14 @@ impl Client {
     /// Takes a [`snapshot`](Self::snapshot), and follows the changes from there.
     pub fn mirror(&self, prefix: &str) -> Result<Mirror, Error> {
         let sender = self.timed().sender;
+        // Without a quorum, pages of different moments may not be brought together. But then the node's
+        // data stands still, and the next listing has only one moment.
+        let may_pass = |kind| {
+            kind == ErrorKind::HistoryGone || self.is_stale && kind == ErrorKind::Unavailable
+        };
         loop {
             match Mirror::read(self, prefix) {
-                Err(error)
-                    if error.kind == ErrorKind::HistoryGone && sender.limit() > Some(PAUSE) =>
-                {
-                    sleep(PAUSE)
-                }
+                Err(error) if may_pass(error.kind) && sender.limit() > Some(PAUSE) => sleep(PAUSE),
                 mirror => return mirror,
             }
         }
@@ -110,7 +112,7 @@ impl Mirror {
             }
         }
         let mut mirror = Self {
-            client: client.clone(),
+            client: client.linearizable(),
             prefix: prefix.to_owned(),
             watch: Watch::new(client, "prefix", prefix).after(oldest),
             current: Snapshot {
@@ -120,15 +122,20 @@ impl Mirror {
             is_new: true,
             interruptions: interruptions.unwrap_or_default(),
         };
-        mirror.catch_up(newest)?;
+        let outage = if client.is_stale {
+            Outage::Report
+        } else {
+            Outage::Outlast
+        };
+        mirror.catch_up(newest, outage)?;
         Ok(mirror)
     }
 
-    fn catch_up(&mut self, index: u64) -> Result<(), Error> {
+    fn catch_up(&mut self, index: u64, outage: Outage) -> Result<(), Error> {
         let sender = self.client.timed().sender;
         while self.current.index < index {
             let before = self.current.index;
-            self.watch.fill(Duration::ZERO, Outage::Outlast)?;
+            self.watch.fill(Duration::ZERO, outage)?;
             self.apply_pending();
             // After a failover, the node may be behind the one that served the last page.
             if self.current.index <= before {

@@ -3,6 +3,7 @@
 mod faults;
 mod host;
 mod locks;
+mod stale;
 
 use std::net::SocketAddr;
 use std::process::Command;

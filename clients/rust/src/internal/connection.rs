@@ -22,7 +22,9 @@ use serde_json::Value;
 use super::cause::{Cause, Doubt};
 use super::endpoint_states::EndpointStates;
 use super::observed::{FRESH, Observed, index_in};
-use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Idempotency, Sender, WATCH_PATH, Wait};
+use super::request::{
+    Answer, BRIEF_TIMEOUT, HttpRequest, Idempotency, STALE, Sender, WATCH_PATH, Wait,
+};
 use super::retry::{self, Decision, Failure, PAUSE, Policy};
 use crate::{Error, ErrorKind};
 
@@ -385,6 +387,19 @@ impl<'a> Call<'a> {
         let sent = Instant::now();
         let idempotency = self.idempotency_key.map(|key| Idempotency { key, after });
         let response = sender.send(endpoint, self.request, idempotency, wait)?;
+        // A new or replaced node would report that no key exists.
+        if self.connection.serves_application()
+            && self.request.target.ends_with(STALE)
+            && index_in(response.headers()) == Some(0)
+        {
+            return Err(Error::new(Cause::Refused {
+                endpoint: endpoint.to_owned(),
+                status: 503,
+                code: "unavailable".to_owned(),
+                message: "the node has not received the cluster's data yet".to_owned(),
+                key: None,
+            }));
+        }
         self.connection.observed.lock().note(response.headers());
         // A node's "nothing was done" may come through a proxy that has tried another node first.
         let may_hide_attempt =

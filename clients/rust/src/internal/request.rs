@@ -43,6 +43,8 @@ const MAX_QUOTED_CHARS: usize = 2_000;
 /// The path prefix of keys and their values.
 const KV_PATH: &str = "/api/";
 pub(crate) const WATCH_PATH: &str = "/api/watch";
+/// The last parameter of a read that needs no quorum.
+pub(crate) const STALE: &str = "consistency=stale";
 /// So many threads can share a client without opening a connection for each request.
 const MAX_IDLE_CONNECTIONS: usize = 64;
 
