@@ -12,11 +12,12 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 use procfs::process::all_processes;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
@@ -69,7 +70,12 @@ impl ProcessTree {
         let received = SignalsInfo::new(not_ignored(&signals))?;
         // If SIGCHLD stayed ignored, the kernel would discard the exit codes.
         signal_hook::flag::register(SIGCHLD, Arc::default())?;
-        let inherited = descendants(Pid::this(), &[]);
+        // The search reads the state of every process on the machine, which takes milliseconds.
+        let inherited = if has_children() {
+            descendants(Pid::this(), &[])
+        } else {
+            Vec::new()
+        };
         let (keeper, command) = Keeper::start(command, variable)?;
         Ok(Self {
             keeper,
@@ -117,6 +123,14 @@ impl ProcessTree {
                 self.signal(Signal::SIGKILL);
                 None
             }
+        }
+    }
+
+    /// Sleeps for `limit`, or until the last process has ended.
+    pub(crate) fn wait(&self, limit: Duration) {
+        match self.keeper_state {
+            KeeperState::Running => self.keeper.wait_for_exit(limit),
+            KeeperState::Done | KeeperState::Dead => sleep(limit),
         }
     }
 
@@ -187,6 +201,11 @@ impl ProcessTree {
         };
         found.into_iter().map(|process| process.id).collect()
     }
+}
+
+fn has_children() -> bool {
+    let without_reaping = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    waitid(Id::All, without_reaping) != Err(nix::Error::ECHILD)
 }
 
 /// The descendants of `root`, without the `excluded` ones and theirs.

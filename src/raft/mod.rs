@@ -95,5 +95,6 @@ pub(crate) use self::start_error::StartError;
 pub use self::watch::changes::KeyChange;
 pub(crate) use self::watch::history::ChangeBatch;
 pub use self::watch::history::KeyFilter;
+pub(crate) use self::watch::lock_queues::Waiter;
 pub(crate) use crate::protocol::api::responses::{Member, Members};
 pub(crate) use crate::protocol::peer::{MemberCondition, MigrationProgress};

@@ -21,13 +21,14 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from itertools import cycle
 from typing import TYPE_CHECKING
+from urllib.parse import urlencode
 
 from ._batch import Batch
 from ._blocking import run
 from ._clock import Deadline, now
 from ._cluster import ATTEMPT_TIMEOUT, PAUSE, Cluster, Flag, Job, Response, encode
 from ._endpoint import Endpoint, Request
-from ._errors import AspenError, Conflict, HistoryGone, LockLost
+from ._errors import AspenError, Conflict, HistoryGone, LockLost, Unavailable
 from ._listing import key_path
 from ._process import this_process
 from ._watch import POLL_SECONDS, Cursor
@@ -396,40 +397,88 @@ async def acquire(cluster: Cluster, key: str, ttl: int, wait: float) -> Lease:
     """Raises Conflict if someone else still holds the lock after `wait` seconds."""
     if ttl < 1:
         raise ValueError("the TTL of a lock must be at least 1 second")
-    end = Deadline(wait)
+    waiter = Waiter(cluster, key, wait)
     while True:
-        lease = Lease(cluster, key, ttl)
-        try:
-            await lease.take()
-            return lease
-        except Conflict:
-            if end.has_passed():
-                raise
-        try:
-            await _wait_for_vacancy(cluster, key, end)
-        except (HistoryGone, NoWatch):
-            # Without a watch, the attempts are polls.
-            await cluster.sleep(min(PAUSE, end.left()))
+        if wait <= 0 or await waiter.may_try():
+            lease = Lease(cluster, key, ttl)
+            try:
+                await lease.take()
+                return lease
+            except Conflict:
+                waiter.was_refused = True
+        if waiter.end.has_passed():
+            raise Conflict(f"someone else holds the lock {key!r}")
 
 
 class NoWatch(Exception):
     """The nodes have no room for another watch."""
 
 
+def _give_up_if_full(error: AspenError) -> None:
+    if error.code == "too_many_watchers":
+        raise NoWatch
+
+
 async def _read(cluster: Cluster, key: str) -> Response:
     return await cluster.call("GET", key_path(key), may_queue=False)
 
 
-async def _wait_for_vacancy(cluster: Cluster, key: str, end: Deadline) -> None:
-    def give_up_if_full(error: AspenError) -> None:
-        if error.code == "too_many_watchers":
-            raise NoWatch
+class Waiter:
+    """Waits until a lock is worth an attempt, which costs an entry in the Raft log.
 
-    read = await _read(cluster, key)
-    if "value" not in read.body:
-        return
-    cursor = Cursor(cluster, {"key": key}, read.index)
-    while not end.has_passed():
-        write = await cursor.poll(end.left(), give_up_if_full)
-        if write and write.changes[key] is None:
-            return
+    A node keeps a queue of the lock's waiters, and tells one of them at each release.
+    If it is too old or too full for that, the waiter races with the others.
+    """
+
+    def __init__(self, cluster: Cluster, key: str, wait: float) -> None:
+        self._cluster = cluster
+        self._key = key
+        self._began = now()
+        self.end = Deadline(wait)
+        self.was_refused = False
+
+    async def may_try(self) -> bool:
+        """Waits for some time, and says whether to make an attempt."""
+        seconds = round(min(self.end.left(), POLL_SECONDS))
+        try:
+            if await self._ask_for_turn(seconds):
+                return True
+        except Unavailable:
+            raise
+        except (AspenError, NoWatch):  # The attempt reports the error if it matters.
+            return not self.was_refused or await self._watch_for_vacancy()
+        if seconds == 0:  # A node waits only for whole seconds.
+            await self._cluster.sleep(self.end.left())
+        # Before the caller gives up, because the node may be behind.
+        return self.end.has_passed() and await self._is_vacant()
+
+    async def _ask_for_turn(self, seconds: int) -> bool:
+        query = {
+            "key": self._key,
+            "wait": seconds,
+            "waited": int(1000 * (now() - self._began)),
+            "refused": str(self.was_refused).lower(),
+        }
+        request = encode("GET", "/api/watch?" + urlencode(query))
+        response = await self._cluster.send(
+            request, wait=seconds, on_failure=_give_up_if_full
+        )
+        return bool(response.body["changes"])
+
+    async def _is_vacant(self) -> bool:
+        return "value" not in (await _read(self._cluster, self._key)).body
+
+    async def _watch_for_vacancy(self) -> bool:
+        read = await _read(self._cluster, self._key)
+        if "value" not in read.body:
+            return True
+        cursor = Cursor(self._cluster, {"key": self._key}, read.index)
+        try:
+            while not self.end.has_passed():
+                write = await cursor.poll(self.end.left(), _give_up_if_full)
+                if write and write.changes[self._key] is None:
+                    return True
+        except (HistoryGone, NoWatch):
+            # Without a watch, the reads are polls.
+            await self._cluster.sleep(min(PAUSE, self.end.left()))
+        return await self._is_vacant()

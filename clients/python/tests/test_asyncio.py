@@ -241,7 +241,7 @@ class Queue(BehindProxy):
         is_freed = threading.Event()
 
         def free_the_lock(request, forward):
-            if "key=l&after" in request.path and not is_freed.is_set():
+            if "key=l&" in request.path and not is_freed.is_set():
                 is_freed.set()
                 self.node.client.delete("l")
             return forward()

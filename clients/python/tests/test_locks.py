@@ -76,7 +76,8 @@ class Locks(WithClient):
 
     def test_a_lock_that_was_acknowledged_late_is_renewed_before_it_is_returned(self):
         def delay(request, forward):
-            self.skipped = 0.8 * TTL
+            if request.command == "PUT":
+                self.skipped = 0.8 * TTL
             return forward()
 
         watch = self.client.watch_key("l")
@@ -147,21 +148,42 @@ class Locks(WithClient):
         self.client.delete("l")
         self.assertTrue(lock.wait_lost(LONG))
 
-    def test_a_waiter_polls_if_the_nodes_have_no_room_for_its_watch(self):
+    def test_waiters_take_turns_without_failed_attempts(self):
+        def hold():
+            with self.client.lock("l", ttl=TTL) as lock:
+                count = int(self.client.get("count") or 0)
+                return lock.commit(Batch().put("count", str(count + 1)))
+
+        waiters = 12
+        with ThreadPoolExecutor(waiters) as threads:
+            with self.client.lock("l", ttl=TTL) as first:
+                commits = [threads.submit(hold) for _ in range(waiters)]
+            entries = max(commit.result() for commit in commits) - first.fencing_token
+        self.assertEqual(self.client.get("count"), str(waiters))
+        # Each needs three. On a busy machine, a turn can end before it is used.
+        self.assertLessEqual(entries, 4 * waiters)
+
+    def take_lock_that_is_freed_at_a_watch(self, refusal, refuses):
         is_freed = threading.Event()
 
-        def refuse_watches(request, forward):
-            if not request.path.startswith("/api/watch"):
-                return forward()
+        def free_the_lock(request, forward):
             # Only once, because the holder's watch can outlast this test.
-            if not is_freed.is_set():
+            if "key=l&after" in request.path and not is_freed.is_set():
                 is_freed.set()
                 self.client.delete("l")
-            return 429, {}, b'{"error": {"code": "too_many_watchers", "message": ""}}'
+            return refusal if refuses in request.path else forward()
 
         self.client.put("l", "another holder")
-        with Proxy(self, self.node, refuse_watches).client.lock("l", ttl=TTL) as lock:
+        with Proxy(self, self.node, free_the_lock).client.lock("l", ttl=TTL) as lock:
             self.assertTrue(lock.is_held())
+
+    def test_a_waiter_polls_if_the_nodes_have_no_room_for_its_watch(self):
+        full = 429, {}, b'{"error": {"code": "too_many_watchers", "message": ""}}'
+        self.take_lock_that_is_freed_at_a_watch(full, refuses="/api/watch")
+
+    def test_a_waiter_watches_the_key_if_the_node_is_too_old_for_a_queue(self):
+        unknown = 400, {}, b'{"error": {"code": "bad_request", "message": ""}}'
+        self.take_lock_that_is_freed_at_a_watch(unknown, refuses="waited=")
 
 
 class AsyncLocks(WithAsyncClient, Locks):

@@ -67,13 +67,13 @@ pub struct Watch {
 }
 
 #[derive(Deserialize)]
-struct Changes {
+pub(crate) struct Changes {
     index: u64,
-    changes: Vec<ChangedKey>,
+    pub(crate) changes: Vec<ChangedKey>,
 }
 
 #[derive(Deserialize, Hash)]
-struct ChangedKey {
+pub(crate) struct ChangedKey {
     key: String,
     value: Option<String>,
     index: u64,

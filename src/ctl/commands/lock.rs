@@ -6,7 +6,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal as _};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use aspen_client::Lock;
@@ -102,15 +101,18 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
 }
 
 fn acquire(client: &Client, options: &LockOptions) -> Result<Lock, CtlError> {
-    let (began, name, library) = (Instant::now(), &options.name, client.library());
-    let try_for = |wait| {
-        library
-            .try_lock_for(name, options.ttl(), wait)
-            .map_err(failed_write)
-    };
-    if let Some(lock) = try_for(Duration::ZERO)? {
-        return Ok(lock);
-    }
+    let (name, library) = (&options.name, client.library());
+    let wait = options.wait.map_or(Duration::MAX, Duration::from_secs);
+    let lock =
+        library.try_lock_with_notice(name, options.ttl(), wait, || report_holder(client, name));
+    lock.map_err(failed_write)?.ok_or_else(|| {
+        CtlError::Transient(format!(
+            "another holds the lock {name:?}; `aspenctl get` shows who"
+        ))
+    })
+}
+
+fn report_holder(client: &Client, name: &str) {
     match client.request(HttpRequest::get(&key_path(name))) {
         Ok(KeyValue { ttl: None, .. }) => output::stderr_line(&format!(
             "aspenctl: warning: the key {name:?} has no ttl, and blocks until it is deleted"
@@ -120,15 +122,6 @@ fn acquire(client: &Client, options: &LockOptions) -> Result<Lock, CtlError> {
         }
         _ => {}
     }
-    let wait = options.wait.map_or(Duration::MAX, Duration::from_secs);
-    if let Some(left) = wait.checked_sub(began.elapsed())
-        && let Some(lock) = try_for(left)?
-    {
-        return Ok(lock);
-    }
-    Err(CtlError::Transient(format!(
-        "another holds the lock {name:?}; `aspenctl get` shows who"
-    )))
 }
 
 /// Waits for the command's processes and returns its exit code, or ends them because the lock is lost.
@@ -158,7 +151,7 @@ fn supervise(
         } else if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
             report_remaining(processes);
         }
-        sleep(POLL_INTERVAL);
+        processes.wait(POLL_INTERVAL);
     };
     lock.abandon();
     let after_grace = Instant::now() + options.ttl().mul_f64(KILL_AT - LOST_AT);
@@ -168,7 +161,7 @@ fn supervise(
         if Instant::now() >= kill_at {
             processes.signal(Signal::SIGKILL);
         }
-        sleep(POLL_INTERVAL);
+        processes.wait(POLL_INTERVAL);
     }
     Err(CtlError::Transient(format!(
         "the lock {:?} is lost, so the command was ended: {reason}",

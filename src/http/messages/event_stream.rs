@@ -52,9 +52,9 @@ pub(crate) fn refusal(uri: &Uri, headers: &HeaderMap, error: ApiError) -> Respon
         _ => code.status().is_server_error(),
     };
     let mut response = match input::watch(uri.query(), headers) {
-        Ok((_, after, ..)) if is_event && is_wanted(headers) => {
+        Ok(query) if is_event && is_wanted(headers) => {
             // In chunks, like every other stream.
-            let event = format!("{RETRY}{}", error_event(error, after));
+            let event = format!("{RETRY}{}", error_event(error, query.after));
             response(Body::from_stream(stream::iter([std::io::Result::Ok(
                 event,
             )])))
@@ -82,7 +82,7 @@ pub fn watch_event(
         headers.insert("last-event-id", id);
     }
     let index = match input::watch(Some(query), &headers) {
-        Ok((_, after, ..)) => after.unwrap_or_default(),
+        Ok(query) => query.after.unwrap_or_default(),
         Err(error) => return error_event(error, None),
     };
     let history = Vec::from_iter(changes.iter().cloned().map(Arc::new));

@@ -24,7 +24,7 @@ use crate::input::invisible::Invisible;
 use crate::model::entry::{Plain, Transaction};
 use crate::model::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::protocol::api::requests::{self, NewMember, Object};
-use crate::raft::{Consistency, KeyFilter};
+use crate::raft::{Consistency, KeyFilter, Waiter};
 use crate::store::Range;
 
 /// The part of a path before the key.
@@ -420,14 +420,22 @@ pub(crate) fn wants_keys(query: Option<&str>) -> Result<bool, ApiError> {
     flag("keys", keys.as_deref())
 }
 
-/// What to watch, after which index, how long to wait, and up to which index. A browser that resumes
-/// a stream repeats its first query, so `Last-Event-ID` overrides `after`.
-pub(crate) fn watch(
-    query: Option<&str>,
-    headers: &HeaderMap,
-) -> Result<(KeyFilter, Option<u64>, Duration, Option<u64>), ApiError> {
-    let [prefix, key, after, wait, until] =
-        parameters(query, ["prefix", "key", "after", "wait", "until"])?;
+/// What a watch asks for.
+pub(crate) struct WatchQuery {
+    pub(crate) filter: KeyFilter,
+    pub(crate) after: Option<u64>,
+    pub(crate) wait: Duration,
+    pub(crate) until: Option<u64>,
+    /// Set if the client waits for its turn at a lock.
+    pub(crate) waiter: Option<Waiter>,
+}
+
+/// A browser that resumes a stream repeats its first query, so `Last-Event-ID` overrides `after`.
+pub(crate) fn watch(query: Option<&str>, headers: &HeaderMap) -> Result<WatchQuery, ApiError> {
+    let names = [
+        "prefix", "key", "after", "wait", "until", "waited", "refused",
+    ];
+    let [prefix, key, after, wait, until, waited, refused] = parameters(query, names)?;
     let filter = match (prefix, key) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("give either prefix or key")),
         (_, Some(key)) if key.is_empty() => return Err(ApiError::bad_request("key is empty")),
@@ -449,11 +457,37 @@ pub(crate) fn watch(
     )?;
     let after = resumed.or(index("after", after.as_deref())?);
     let until = index("until", until.as_deref())?;
-    match wait.map_or(Ok(DEFAULT_WAIT), |text| text.parse()) {
-        Ok(wait @ ..=MAX_WAIT) => Ok((filter, after, Duration::from_secs(wait), until)),
-        _ => Err(ApiError::bad_request(format!(
+    let Ok(wait @ ..=MAX_WAIT) = wait.map_or(Ok(DEFAULT_WAIT), |text| text.parse()) else {
+        return Err(ApiError::bad_request(format!(
             "wait is not a whole number of seconds from 0 to {MAX_WAIT}"
-        ))),
+        )));
+    };
+    let waiter = waiter(waited.as_deref(), refused.as_deref())?;
+    let is_plain = matches!(filter, KeyFilter::Key(_)) && after.or(until).is_none();
+    if waiter.is_some() && !is_plain {
+        let message = "waited needs a key, and cannot be combined with after or until";
+        return Err(ApiError::bad_request(message));
+    }
+    Ok(WatchQuery {
+        filter,
+        after,
+        wait: Duration::from_secs(wait),
+        until,
+        waiter,
+    })
+}
+
+fn waiter(waited: Option<&str>, refused: Option<&str>) -> Result<Option<Waiter>, ApiError> {
+    match waited.map(str::parse) {
+        None if refused.is_none() => Ok(None),
+        None => Err(ApiError::bad_request("refused needs waited")),
+        Some(Err(_)) => Err(ApiError::bad_request(
+            "waited is not a whole number of milliseconds",
+        )),
+        Some(Ok(milliseconds)) => Ok(Some(Waiter {
+            waited: Duration::from_millis(milliseconds),
+            was_refused: flag("refused", refused)?,
+        })),
     }
 }
 

@@ -1,4 +1,5 @@
-//! `/api/watch`: the changes of keys, as a long poll or as server-sent events.
+//! `/api/watch`: the changes of keys, as a long poll or as server-sent events. Also a client's
+//! turn at a lock.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
-use super::kv::with_run;
+use super::kv::{ASPEN_INDEX, with_run};
 use super::openapi::WatchErrors;
 use super::watcher_slots;
 use crate::http::AppState;
@@ -21,9 +22,11 @@ use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Permission;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
+use crate::http::messages::input::WatchQuery;
 use crate::http::messages::{build_response, event_stream, input};
-use crate::protocol::api::watch::Changes;
-use crate::raft::{ChangeBatch, KeyChange, KeyFilter, RequestError, Watch};
+use crate::model::entry::Plain;
+use crate::protocol::api::watch::{ChangedKey, Changes};
+use crate::raft::{ChangeBatch, KeyChange, KeyFilter, Node, RequestError, Waiter, Watch};
 use crate::telemetry::counters::CountGuard;
 
 /// How often a watch without changes checks that the node is not cut off, and a stream says so.
@@ -45,6 +48,8 @@ const CHANGE_JSON_BYTES: usize = 64;
         ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now", example = 1237),
         ("wait" = Option<u16>, Query, description = "Seconds to wait for a change, 10 by default", maximum = 300, example = 0),
         ("until" = Option<u64>, Query, description = "To catch up: answer at once, with only the last change of each key up to this index, and with its `ttl`. Ask again while the `index` of the answer is lower", example = 1240),
+        ("waited" = Option<u64>, Query, description = "To wait in the queue of the lock `key`: the milliseconds for which the client has waited so far. The answer comes within 5 s, and has a change only if it is this client's turn to try. Not with `after` or `until`"),
+        ("refused" = Option<bool>, Query, description = "With `waited`: whether the client has had a turn, and got 409"),
     ),
     responses(
         (status = 200, description = "The next changes; none if the time is over or the node stops", body = Changes,
@@ -69,16 +74,33 @@ async fn begin(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.phase().serving_node()?.clone();
-    let (filter, after, wait, until) = input::watch(uri.query(), headers)?;
+    let WatchQuery {
+        filter,
+        after,
+        wait,
+        until,
+        waiter,
+    } = input::watch(uri.query(), headers)?;
     let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
     caller.require(Permission::Read(&prefix))?;
     let place = watcher_slots::take()?;
+    if let Some(waiter) = waiter {
+        if event_stream::is_wanted(headers) {
+            return Err(ApiError::bad_request("waited cannot be used in a stream"));
+        }
+        // A turn keeps others waiting, so it is only for those who can take the lock.
+        caller.require(Permission::Write(&Plain::Delete {
+            key: prefix.clone(),
+        }))?;
+        return turn(&app, &node, prefix, waiter, wait).await;
+    }
     let watch = tokio::select! {
         watch = node.watch(filter, after) => watch?,
         () = app.until_stopping() => return Err(RequestError::Stopping.into()),
     };
     let watcher = Watcher {
         app,
+        node,
         caller,
         prefix,
         watch,
@@ -91,12 +113,53 @@ async fn begin(
     }
 }
 
+/// Reports that `key` is vacant, but only when it is the turn of this `waiter`.
+async fn turn(
+    app: &AppState,
+    node: &Node,
+    key: String,
+    waiter: Waiter,
+    wait: Duration,
+) -> Result<Response, ApiError> {
+    let give_up = give_up(app, wait.min(HEARTBEAT));
+    let has_turn = node.wait_for_turn(&key, waiter, give_up).await?;
+    if !has_turn {
+        require_contact(app, node).await?;
+    }
+    let index = node.last_applied().map_or(0, |applied| applied.index);
+    let changes = Vec::from_iter(has_turn.then_some(ChangedKey {
+        key,
+        value: None,
+        ttl: None,
+        index,
+    }));
+    let mut response = build_response::json(StatusCode::OK, &Changes { index, changes });
+    // For the `Idempotency-After` of the client's attempt.
+    response.headers_mut().insert(ASPEN_INDEX, index.into());
+    Ok(response)
+}
+
+async fn give_up(app: &AppState, wait: Duration) {
+    tokio::select! {
+        () = sleep(wait) => {}
+        () = app.until_stopping() => {}
+    }
+}
+
+async fn require_contact(app: &AppState, node: &Node) -> Result<(), RequestError> {
+    tokio::select! {
+        contact = node.require_contact() => contact,
+        () = app.until_stopping() => Ok(()),
+    }
+}
+
 fn history_gone() -> ApiError {
     ApiError::new(Code::HistoryGone, Code::HistoryGone.meaning())
 }
 
 struct Watcher {
     app: AppState,
+    node: Node,
     caller: Caller,
     /// What the caller must be allowed to read, for as long as the watch lasts.
     prefix: String,
@@ -111,22 +174,13 @@ impl Watcher {
 
     /// At a stop it returns at once, so that the client takes the latest index to the next node.
     async fn next(&mut self, wait: Duration) -> Result<ChangeBatch, ApiError> {
-        let give_up = async {
-            tokio::select! {
-                () = sleep(wait) => {}
-                () = self.app.until_stopping() => {}
-            }
-        };
         let batch = tokio::select! {
             biased;
             refusal = self.caller.until_refused(Permission::Read(&self.prefix)) => return Err(refusal),
-            batch = self.watch.next(give_up) => batch?,
+            batch = self.watch.next(give_up(&self.app, wait)) => batch?,
         };
         if batch.changes.is_empty() {
-            tokio::select! {
-                contact = self.watch.require_contact() => contact?,
-                () = self.app.until_stopping() => {}
-            }
+            require_contact(&self.app, &self.node).await?;
         }
         Ok(batch)
     }

@@ -37,6 +37,8 @@ const NAME: &CStr = c"lock-keeper";
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// A process may fork between the search and the signal, so the keeper searches again.
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
+/// About how long after closing its socket the keeper can be reaped.
+const EXIT_TIME: Duration = Duration::from_micros(100);
 
 /// The holder's side.
 pub(super) struct Keeper {
@@ -74,6 +76,16 @@ impl Keeper {
         let milliseconds = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         // The holder must not wait for a keeper that is stopped or gone.
         let _ = self.socket.write_all(&milliseconds.to_ne_bytes());
+    }
+
+    /// Waits up to `limit` for the keeper to close its socket, which it does when it exits.
+    pub(super) fn wait_for_exit(&self, limit: Duration) {
+        // A hang-up is always reported.
+        let mut socket = [PollFd::new(self.socket.as_fd(), PollFlags::empty())];
+        let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
+        if poll(&mut socket, timeout) != Ok(0) {
+            sleep(EXIT_TIME);
+        }
     }
 
     /// Returns the command's status once, after the command has exited.

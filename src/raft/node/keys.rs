@@ -1,5 +1,7 @@
 //! Writes and reads of keys.
 
+use tokio::time::sleep_until;
+
 use super::Node;
 use crate::model::entry::Request;
 use crate::os::blocking_pool::SCANS;
@@ -33,6 +35,9 @@ impl Node {
     ) -> Result<AppliedWrite, RequestError> {
         self.check_keys_of(&request).await?;
         self.0.router.require_level(request.feature_level()).await?;
+        if let Some(start) = self.0.context.history.lock_queues.draw(&request) {
+            sleep_until(start).await;
+        }
         let router = &self.0.router;
         router.write(request, requester, LEADER_WAIT_LIMIT).await
     }

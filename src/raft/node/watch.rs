@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Node;
 use crate::raft::router::Confirmation;
 use crate::raft::watch::history::{HistoryFloor, WatchCursor};
-use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
+use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError, Waiter};
 
 /// When a watcher is told that nothing has changed, that answer may be this much out of date.
 const MAX_LAG: Duration = Duration::from_secs(5);
@@ -62,6 +62,39 @@ impl Node {
         Ok(Watch { node, cursor })
     }
 
+    /// Waits in the queue of the lock `key`. Returns whether the client has its turn before `give_up`
+    /// resolves.
+    pub(crate) async fn wait_for_turn(
+        &self,
+        key: &str,
+        waiter: Waiter,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<bool, RequestError> {
+        self.require_servable(Consistency::Linearizable)?;
+        let queues = &self.0.context.history.lock_queues;
+        let place = queues.join(key, waiter);
+        let found = self.read_key(key.to_owned(), Consistency::Stale).await?;
+        queues.observe(key, found.index, found.value.is_some());
+        drop(found);
+        Ok(tokio::select! {
+            biased;
+            has_turn = place.turn() => has_turn,
+            () = give_up => false,
+        })
+    }
+
+    /// Fails if this node is cut off from its cluster or removed. Without this check, a watcher could not
+    /// tell such a node from keys that never change.
+    pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
+        let (node, recent) = (&self.0, Consistency::Bounded(MAX_LAG));
+        match node.router.confirmation(recent) {
+            // Check with a read, because many watchers ask at once, and reads share their confirmation
+            // rounds.
+            Some(_) => node.reads.get(String::new(), recent).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
     /// The lowest index after which a watch can begin.
     pub(crate) fn oldest_watchable(&self) -> u64 {
         self.0.context.history.span().0
@@ -85,18 +118,6 @@ impl Watch {
             next = self.cursor.next(give_up) => {
                 next.map_err(|HistoryFloor(floor)| WatchError::Gone(floor))
             }
-        }
-    }
-
-    /// Fails if this node is cut off from its cluster or removed. Without this check, a watcher could not
-    /// tell such a node from keys that never change.
-    pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
-        let (node, recent) = (&self.node.0, Consistency::Bounded(MAX_LAG));
-        match node.router.confirmation(recent) {
-            // Check with a read, because many watchers ask at once, and reads share their confirmation
-            // rounds.
-            Some(_) => node.reads.get(String::new(), recent).await.map(drop),
-            None => Ok(()),
         }
     }
 }

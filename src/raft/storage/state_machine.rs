@@ -302,6 +302,8 @@ impl RaftAdapter {
         let mut effect_log = self.history.effects.lock();
         for (entry, effect) in entries.into_iter().zip(effects) {
             effect_log.record(entry.log_id.index, effect);
+            let lock_queues = &self.history.lock_queues;
+            lock_queues.note_refusal(entry.log_id.index, &effect.outcome);
             if let Payload::Normal(request) = entry.payload {
                 changes::collect(&mut changes, entry.log_id.index, request, effect);
             }

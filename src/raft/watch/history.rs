@@ -17,6 +17,7 @@ use tokio::task::yield_now;
 
 use super::changes::KeyChange;
 use super::effect_log::EffectLog;
+use super::lock_queues::LockQueues;
 use crate::os::panics::assert_invariant;
 
 /// The size of the history: enough for two entries of the largest size.
@@ -65,6 +66,7 @@ pub struct ChangeBatch {
 pub(crate) struct WatchHistory {
     recent: Mutex<RecentChanges>,
     pub(crate) effects: Mutex<EffectLog>,
+    pub(crate) lock_queues: LockQueues,
     /// Held during a backfill, so that other watchers wait for its result.
     backfilling: Arc<tokio::sync::Mutex<()>>,
 }
@@ -96,6 +98,7 @@ fn bytes_of(change: &KeyChange) -> usize {
 impl WatchHistory {
     /// Begins anew after the entry at `index`, because the changes up to it are unknown.
     pub(crate) fn restart(&self, index: u64) {
+        self.lock_queues.clear();
         let empty = RecentChanges {
             floor: index,
             last: index,
@@ -111,6 +114,7 @@ impl WatchHistory {
 
     /// Adds the changes of the entries up to `last`.
     pub(crate) fn record(&self, changes: Vec<KeyChange>, last: u64) {
+        self.lock_queues.record(&changes);
         let mut recent = self.recent.lock();
         assert_invariant(recent.last <= last, "the history only moves forward");
         for change in changes {

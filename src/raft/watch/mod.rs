@@ -8,6 +8,7 @@
 //! - `changes`: derives the changes of keys from an applied entry.
 //! - `history`: the history, the watchers' positions in it, and its backfill from the log.
 //! - `effect_log`: the effects of the latest entries, which the backfill needs in addition to the log.
+//! - `lock_queues`: wakes one waiter of a lock at each release.
 //!
 //! Invariant: a watcher gets each change of its keys once and in log order, or else an error. The changes
 //! of one entry arrive in the same batch.
@@ -15,3 +16,4 @@
 pub(crate) mod changes;
 pub(crate) mod effect_log;
 pub(crate) mod history;
+pub(crate) mod lock_queues;

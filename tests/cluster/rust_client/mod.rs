@@ -2,6 +2,8 @@
 
 mod faults;
 mod host;
+mod lock_fairness;
+mod lock_queues;
 mod locks;
 mod stale;
 

@@ -1,17 +1,16 @@
-//! The writes of a lock's key, and the wait for its present holder.
+//! The writes of a lock's key.
 
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
 use super::clock::Moment;
+use super::turn::Waiter;
 use crate::batch::whole_seconds;
 use crate::client::{Written, key_path};
 use crate::internal::cause::{Cause, Doubt};
 use crate::internal::request::{HttpRequest, Wait};
-use crate::internal::retry::PAUSE;
-use crate::{Client, Error, ErrorKind, Watch};
+use crate::{Client, Error, ErrorKind};
 
 /// The part of the TTL after which the lock is renewed.
 pub(super) const RENEW_AT: f64 = 0.2;
@@ -40,7 +39,7 @@ impl Claim {
         let host = host.as_deref().map_or("unknown", str::trim);
         let (process, random) = (std::process::id(), rand::random::<u64>());
         Self {
-            client: client.clone(),
+            client: client.linearizable(),
             key: key.to_owned(),
             holder: format!("{host} {process} {random:016x}"),
             // A node refuses far less than this, and no deadline overflows.
@@ -91,44 +90,28 @@ impl Claim {
     }
 
     /// `None` if another still holds the lock after `wait`.
-    pub(super) fn acquire(&self, wait: Duration) -> Result<Option<Confirmed>, Error> {
-        let began = Instant::now();
-        let left = || wait.saturating_sub(began.elapsed());
-        let mut taken = self.try_acquire()?;
-        while taken.is_none() && !left().is_zero() {
-            // Before the attempt, so that no release is missed.
-            let watch = self.unless_outage(self.client.watch_key(&self.key))?;
-            taken = self.try_acquire()?;
-            if let (None, Some(watch)) = (&taken, watch) {
-                self.unless_outage(wait_for_removal(watch, left))?;
+    pub(super) fn acquire(
+        &self,
+        wait: Duration,
+        on_held: impl FnOnce(),
+    ) -> Result<Option<Confirmed>, Error> {
+        let mut waiter = Waiter::new(&self.client, &self.key, wait);
+        let mut on_held = Some(on_held);
+        loop {
+            if waiter.may_try()? {
+                match self.try_acquire()? {
+                    None => waiter.was_refused = true,
+                    taken => return Ok(taken),
+                }
             }
-        }
-        Ok(taken)
-    }
-
-    /// Replaces the error of a watch by a pause: without a watch, attempts are polls. But an application
-    /// learns of an outage that has used up its time limit.
-    fn unless_outage<T>(&self, watched: Result<T, Error>) -> Result<Option<T>, Error> {
-        match watched {
-            Ok(value) => Ok(Some(value)),
-            Err(error) if error.is_retryable() && self.client.connection.serves_application() => {
-                Err(error)
+            // The time that `on_held` takes must not skip the last look at the key.
+            let is_over = waiter.left().is_zero();
+            if let Some(on_held) = on_held.take() {
+                on_held();
             }
-            Err(_) => {
-                sleep(PAUSE);
-                Ok(None)
+            if is_over {
+                return Ok(None);
             }
         }
     }
-}
-
-fn wait_for_removal(mut watch: Watch, left: impl Fn() -> Duration) -> Result<(), Error> {
-    while !left().is_zero()
-        && let Some(event) = watch.poll(left())?
-    {
-        if event.changes.iter().any(|change| change.value.is_none()) {
-            break;
-        }
-    }
-    Ok(())
 }

@@ -15,7 +15,7 @@ use super::claim::{Claim, LOST_AT, RENEW_AT};
 use super::clock::Moment;
 use crate::internal::retry::PAUSE;
 use crate::watch::ONE_POLL;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Watch};
 
 /// A renewal that takes this part of the TTL is also sent to the next node, and the first response
 /// counts. So neither a hung node nor a slow cluster costs the lock.
@@ -76,9 +76,10 @@ impl Lease {
         })
     }
 
-    pub(super) fn start(self: &Arc<Self>) -> Result<(), Error> {
+    /// `index` is that of a write of the key by this holder.
+    pub(super) fn start(self: &Arc<Self>, index: u64) -> Result<(), Error> {
         self.in_background("renew", Self::keep_renewing)?;
-        self.in_background("watch", |lease| lease.keep_watching())
+        self.in_background("watch", move |lease| lease.keep_watching(index))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -172,7 +173,7 @@ impl Lease {
     }
 
     /// Ends the lease as soon as the key is removed or overwritten. Without a watch, the reads are polls.
-    fn keep_watching(&self) {
+    fn keep_watching(&self, index: u64) {
         let Claim {
             client,
             key,
@@ -184,19 +185,21 @@ impl Lease {
                 self.end(Loss::Removed);
             }
         };
-        while self.loss().is_none() {
-            let mut watch = client.watch_key(key);
+        let follow = |mut watch: Watch| {
+            while self.loss().is_none()
+                && let Ok(event) = watch.poll(ONE_POLL)
+            {
+                let changes = event.into_iter().flat_map(|event| event.changes);
+                changes.for_each(|change| note(change.value));
+            }
+        };
+        follow(Watch::new(client, "key", key).after(index));
+        while !self.wait_lost(PAUSE) {
+            let watch = client.watch_key(key);
             if let Ok(value) = client.get(key) {
                 note(value);
-                while self.loss().is_none()
-                    && let Ok(watch) = &mut watch
-                    && let Ok(event) = watch.poll(ONE_POLL)
-                {
-                    let changes = event.into_iter().flat_map(|event| event.changes);
-                    changes.for_each(|change| note(change.value));
-                }
+                watch.into_iter().for_each(follow);
             }
-            self.wait_lost(PAUSE);
         }
     }
 }

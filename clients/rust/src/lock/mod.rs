@@ -1,10 +1,11 @@
 //! Locks. A lock is a key with a TTL, whose value names its holder.
 //!
-//! `claim` takes the key, and `lease` keeps it and notices its loss.
+//! `turn` waits for the key, `claim` takes it, and `lease` keeps it and notices its loss.
 
 mod claim;
 mod clock;
 mod lease;
+mod turn;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +38,8 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Acquires the lock on `key`, and waits for as long as someone else holds it. Waiters are not
-    /// served in order, and a lock is not reentrant.
+    /// Acquires the lock on `key`, and waits for as long as someone else holds it. The waiters on
+    /// one node are served roughly in the order of their arrival. A lock is not reentrant.
     ///
     /// If its holder dies, the lock expires after `ttl`, which is rounded up to whole seconds. 15 s is a
     /// good start. With less than 10 s, the failure of one node can cost the lock.
@@ -63,8 +64,20 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Lock>, Error> {
+        self.try_lock_with_notice(key, ttl, wait, || {})
+    }
+
+    /// Calls `on_held` once, if the lock is not acquired within about a second.
+    #[doc(hidden)]
+    pub fn try_lock_with_notice(
+        &self,
+        key: &str,
+        ttl: Duration,
+        wait: Duration,
+        on_held: impl FnOnce(),
+    ) -> Result<Option<Lock>, Error> {
         let claim = Claim::new(self, key, ttl);
-        let Some(confirmed) = claim.acquire(wait)? else {
+        let Some(confirmed) = claim.acquire(wait, on_held)? else {
             return Ok(None);
         };
         let lock = Lock {
@@ -72,7 +85,7 @@ impl Client {
             fencing_token: confirmed.index,
             is_released: AtomicBool::new(false),
         };
-        lock.lease.start()?;
+        lock.lease.start(confirmed.index)?;
         Ok(Some(lock))
     }
 }
