@@ -58,7 +58,13 @@ const KEYS: &[Entry] = &[
     online("watch", &["aspenctl watch --initial config/"]),
     online("lock", &["aspenctl lock locks/report -- ./make-report"]),
     online("export", &["aspenctl export keys.jsonl"]),
-    online("import", &["aspenctl import keys.jsonl"]),
+    online(
+        "import",
+        &[
+            "aspenctl import keys.jsonl",
+            "aspenctl import backup.db --prefix app/ --missing-only",
+        ],
+    ),
 ];
 
 const CLUSTER: &[Entry] = &[
@@ -99,8 +105,6 @@ const CLUSTER: &[Entry] = &[
     ),
     online("digest", &["aspenctl digest"]),
     online("compact", &["aspenctl compact"]),
-    online("checkpoint", &["aspenctl checkpoint"]),
-    online("snapshot", &["aspenctl snapshot"]),
 ];
 
 const RECOVERY: &[Entry] = &[
@@ -138,6 +142,12 @@ const MIGRATION: &[Entry] = &[
         &["aspenctl upgrade --dry-run", "aspenctl upgrade"],
     ),
     local("rollback", &["aspenctl rollback"]),
+];
+
+/// The commands that few operators need. They are only named, below the options.
+const RARE: &[Entry] = &[
+    online("checkpoint", &["aspenctl checkpoint"]),
+    online("snapshot", &["aspenctl snapshot"]),
     online("rolling-migrate", &[MIGRATE_EXAMPLE]),
     online("wait-migration", &["aspenctl wait-migration"]),
 ];
@@ -183,6 +193,10 @@ impl GroupedHelp for Command {
 }
 
 fn entries() -> impl Iterator<Item = &'static Entry> {
+    listed_entries().chain(RARE)
+}
+
+fn listed_entries() -> impl Iterator<Item = &'static Entry> {
     GROUPS.into_iter().flat_map(|(_, entries)| entries)
 }
 
@@ -190,7 +204,10 @@ fn entries() -> impl Iterator<Item = &'static Entry> {
 fn template(root: &Command) -> String {
     let heading = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
-    let width = entries().map(|entry| entry.name.len()).max().unwrap_or(0);
+    let width = listed_entries()
+        .map(|entry| entry.name.len())
+        .max()
+        .unwrap_or(0);
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, entries) in GROUPS {
         let _ = writeln!(text, "\n{heading}{title}:{heading:#}");
@@ -200,7 +217,11 @@ fn template(root: &Command) -> String {
             let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {summary}");
         }
     }
-    format!("{text}\n{heading}Options:{heading:#}\n{{options}}{{after-help}}")
+    let rare = Vec::from_iter(RARE.iter().map(|entry| entry.name)).join(", ");
+    format!(
+        "{text}\n{heading}Options:{heading:#}\n{{options}}\n\n\
+         {heading}Rarely needed commands:{heading:#}\n  {rare}{{after-help}}"
+    )
 }
 
 /// Gives `command`, and each command below it, those of the `examples` that begin with its name.
@@ -256,10 +277,19 @@ mod tests {
         grouped.sort_unstable();
         assert_eq!(grouped, names);
         let help = help_of(&[]);
-        for name in names {
+        for Entry { name, .. } in listed_entries() {
             let start = format!("  {name} ");
             let line = help.lines().find(|line| line.starts_with(&start)).unwrap();
-            assert!(line.len() <= 80 && line.trim() != name, "{line}");
+            assert!(line.len() <= 80 && line.trim() != *name, "{line}");
+        }
+    }
+
+    #[test]
+    fn rare_commands_are_named_only_below_the_options() {
+        let help = help_of(&[]);
+        let (commands, rest) = help.split_once("Options:").unwrap();
+        for Entry { name, .. } in RARE {
+            assert!(!commands.contains(name) && rest.contains(name), "{name}");
         }
     }
 
