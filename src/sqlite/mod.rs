@@ -3,9 +3,9 @@
 //!
 //! This file defines the tables and opens connections. Aspen's connections to a state machine go through
 //! its own VFS, which maintains the checksum of each page in a file that has page checksums. Most work is
-//! done in SQL, but two tasks use the file format directly: `build` writes b-tree pages itself, for speed,
-//! and `salvage` reads pages itself, because SQLite gives up at the first corruption. The backend that
-//! serves requests is in `store::sqlite`.
+//! done in SQL, but three tasks use the file format directly: `build` writes b-tree pages itself and `read`
+//! scans them, both for speed, and `salvage` reads pages itself, because SQLite gives up at the first
+//! corruption. The backend that serves requests is in `store::sqlite`.
 //!
 //! - `schema`: refuses a file that has objects which no release has made.
 //! - `expiry`, `migration_record`: the table of TTLs, and the table of migration records.

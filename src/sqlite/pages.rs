@@ -21,7 +21,7 @@ pub(crate) const INDEX_BRANCH: u8 = 0x02;
 pub(crate) const INDEX_LEAF: u8 = 0x0a;
 
 /// Where the header says how many bytes at the end of each page SQLite leaves alone.
-const RESERVED_BYTES_AT: usize = 20;
+pub(super) const RESERVED_BYTES_AT: usize = 20;
 /// The header's offsets of the page count, the first trunk page of the free list, and the free page count.
 pub(crate) const PAGE_COUNT_AT: usize = 28;
 const FIRST_TRUNK_AT: usize = 32;

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
+use super::pages::PageNumber;
 use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
     SNAPSHOTS, expiry,
@@ -31,6 +32,24 @@ CREATE TABLE sqlite_sequence(name,seq);";
 /// A statement with more characters is not Aspen's, and is not compared. The limit bounds memory:
 /// the tokens of a statement take many times as much as its text.
 const MAX_CHARACTERS: usize = 4096;
+
+/// The root pages of the table of pairs and of its index.
+#[derive(Clone, Copy)]
+pub(super) struct Roots {
+    pub(super) table: PageNumber,
+    pub(super) index: PageNumber,
+}
+
+impl Roots {
+    pub(super) fn read(connection: &Connection) -> rusqlite::Result<Self> {
+        let select = "SELECT rootpage FROM sqlite_schema WHERE tbl_name = ?1 AND type = ?2";
+        let root = |kind| connection.query_one(select, [KV, kind], |row| row.get(0));
+        Ok(Self {
+            table: root("table")?,
+            index: root("index")?,
+        })
+    }
+}
 
 /// A row of `sqlite_schema`.
 struct SchemaObject {

@@ -11,7 +11,7 @@ use super::pages::{
 };
 
 /// The maximum depth of a b-tree, which is SQLite's own limit.
-const MAX_DEPTH: usize = 20;
+pub(super) const MAX_DEPTH: usize = 20;
 /// The size of a disk sector: the smallest unit that a disk loses.
 const SECTOR_BYTES: usize = 512;
 
@@ -182,7 +182,8 @@ fn read_overflow(
     (next == 0).then_some(is_suspect)
 }
 
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+#[inline]
+pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for _ in 0..8 {
         let byte = *bytes.split_off_first()?;
@@ -194,6 +195,32 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     Some(number << 8 | u64::from(*bytes.split_off_first()?))
 }
 
+/// The length of a column with this serial type, if it is an integer.
+fn integer_bytes(kind: u64) -> Option<usize> {
+    match kind {
+        1..=4 => usize::try_from(kind).ok(),
+        5 => Some(6),
+        6 => Some(8),
+        8 | 9 => Some(0),
+        _ => None,
+    }
+}
+
+/// `None` unless `bytes` are exactly an integer with this serial type.
+#[inline]
+pub(super) fn integer_of(kind: u64, bytes: &[u8]) -> Option<i64> {
+    let start = match bytes.first() {
+        _ if integer_bytes(kind)? != bytes.len() => return None,
+        Some(first) => -i64::from(first >> 7),
+        None => i64::from(kind == 9),
+    };
+    Some(
+        bytes
+            .iter()
+            .fold(start, |sum, it| sum << 8 | i64::from(*it)),
+    )
+}
+
 /// `None` unless the columns fill `record` exactly, and all text is UTF-8.
 fn decode(record: &[u8]) -> Option<Vec<Column>> {
     let mut rest = record;
@@ -202,20 +229,19 @@ fn decode(record: &[u8]) -> Option<Vec<Column>> {
     let mut body = record.get(header_bytes..)?;
     let mut columns = Vec::new();
     while !types.is_empty() {
-        let kind = usize::try_from(take_varint(&mut types)?).ok()?;
+        let kind = take_varint(&mut types)?;
         columns.push(match kind {
             0 => Column::Null,
-            1..=6 => {
-                let bytes = body.split_off(..[1, 2, 3, 4, 6, 8][kind - 1])?;
-                let sign = -i64::from(bytes[0] >> 7);
-                Column::Integer(bytes.iter().fold(sign, |sum, it| sum << 8 | i64::from(*it)))
+            1..=6 | 8 | 9 => {
+                let bytes = body.split_off(..integer_bytes(kind)?)?;
+                Column::Integer(integer_of(kind, bytes)?)
             }
-            8 => Column::Integer(0),
-            9 => Column::Integer(1),
             // No table of a state machine has a floating-point number.
             7 | 10 | 11 => return None,
             _ => {
-                let bytes = body.split_off(..(kind - 12) / 2)?.to_vec();
+                let bytes = body
+                    .split_off(..usize::try_from((kind - 12) / 2).ok()?)?
+                    .to_vec();
                 if kind % 2 == 0 {
                     Column::Blob(bytes)
                 } else {

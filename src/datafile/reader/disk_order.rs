@@ -43,10 +43,14 @@ pub(super) enum Sorting {
 }
 
 impl Source {
-    /// Makes the integrity check sort the rows in `dir`, if that makes reading faster.
+    /// Makes the integrity check sort the rows in `dir`, if that makes reading faster. A smaller SQLite
+    /// source may take more memory instead.
     pub(crate) fn set_sort_dir(&mut self, dir: &Path) {
-        let is_needless = match (&self.reader, &self.overlay) {
-            (Reader::Sqlite(reader), _) => !reader.is_worth_sorting(),
+        let is_needless = match (&mut self.reader, &self.overlay) {
+            (Reader::Sqlite(reader), _) => {
+                reader.allow_more_memory();
+                !reader.is_worth_sorting()
+            }
             (_, overlay) => overlay
                 .as_ref()
                 .is_none_or(ReadOnlyOverlay::fits_into_memory),

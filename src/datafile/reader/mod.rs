@@ -300,7 +300,7 @@ impl Source {
         };
         let stop = &self.stop;
         let stopped = || stop.load(Ordering::Relaxed);
-        match reader.check_integrity(&stopped)? {
+        match reader.check_integrity(&self.file, &stopped)? {
             _ if stopped() => {}
             Err(defect) => return Err(SourceError::wrong_rows(&self.path, defect)),
             Ok(pairs) => drop(self.require_checksum(pairs)?),
@@ -427,7 +427,7 @@ impl Source {
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
         match (&self.sorting, &self.reader) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
-            (_, Reader::Sqlite(reader)) => Ok(reader.scan(sink)?),
+            (_, Reader::Sqlite(reader)) => Ok(reader.scan_file(&self.file, sink)?),
             (_, Reader::Redb(reader)) => match reader.scan_from(tables::KV, "", sink) {
                 Ok(()) | Err(RedbError::Stopped) => Ok(()),
                 Err(error) => Err(self.corrupt(error)),

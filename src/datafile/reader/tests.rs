@@ -236,6 +236,11 @@ fn an_unreachable_index_entry_is_reported_as_corruption() {
             .unwrap();
         file.write_all_at(cell, page + u64::from(start)).unwrap();
         assert_eq!(passes_in_sequence(&path), is_intact);
+        let mut source = Source::open(&path, Arc::default()).unwrap();
+        assert_eq!(
+            source.check_integrity(FileRole::StateMachine).is_ok(),
+            is_intact
+        );
     }
 }
 

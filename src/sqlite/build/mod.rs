@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-use self::loader::Roots;
 pub(crate) use self::verify::{Purpose, Unverified};
+use super::schema::Roots;
 use super::vfs::checked_pages;
 use crate::model::checksum::{CHECKSUM, RowSum};
 use crate::os::throttle;

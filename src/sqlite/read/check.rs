@@ -1,8 +1,11 @@
 //! Verifies the integrity of a SQLite source.
 //!
-//! `PRAGMA integrity_check` searches the index for each row of the table. If the file does not fit
-//! into memory, each search may wait for the disk. In that case the table of the pairs and its
-//! index are each read once, in their own order:
+//! `PRAGMA integrity_check` searches the index for each row of the table, which is slow. So a file that fits
+//! into memory gets SQLite's check of its pages, and in parallel a [direct scan](super::direct). Only if one
+//! of the two fails does `integrity_check` run, and decide.
+//!
+//! If the file does not fit into memory, each search may wait for the disk. In that case the table of the
+//! pairs and its index are each read once, in their own order:
 //!
 //! - SQLite verifies the pages of all trees ([`tree_check`](crate::sqlite::tree_check)).
 //! - The keys of the index must ascend, so each key is unique.
@@ -18,6 +21,7 @@
 //! just behind that scan, so that the disk reads each page once for both. The other tables are small, and
 //! get SQLite's complete check.
 
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
 
@@ -36,14 +40,20 @@ use crate::sqlite::{KV, SEARCH_INDEX};
 pub(crate) type SumOrDefect = Result<RowSum, String>;
 
 impl SqliteReader {
-    /// Checks the structure of the file, and computes the row sum of its pairs. A row that is not text is
-    /// an error. Once `stopped` returns true, the result is meaningless.
+    /// Checks the structure of the database, which is open as `file`, and computes the row sum of its pairs.
+    /// A row that is not text is an error. Once `stopped` returns true, the result is meaningless.
     pub(crate) fn check_integrity(
         &self,
+        file: &File,
         stopped: &(dyn Fn() -> bool + Sync),
     ) -> Result<SumOrDefect, SqliteError> {
         if !memory::can_hold(self.bytes()?) {
             return self.check_sequentially(stopped);
+        }
+        match self.check_directly(file, stopped) {
+            Some(pairs) => return Ok(Ok(pairs)),
+            None if stopped() => return Ok(Ok(RowSum::default())),
+            None => {}
         }
         if let Some(defect) = self.context(first_defect(&self.connection, "integrity_check(1)"))? {
             return Ok(Err(defect));
@@ -54,6 +64,32 @@ impl SqliteReader {
             StopScan::when(stopped())
         })?;
         Ok(Ok(pairs))
+    }
+
+    /// The row sum of the pairs; `None` unless the file is certain to be intact.
+    pub(super) fn check_directly(
+        &self,
+        file: &File,
+        stopped: &(dyn Fn() -> bool + Sync),
+    ) -> Option<RowSum> {
+        let direct = self.direct(file)?;
+        let scan = move || {
+            let (mut pairs, mut rows) = (RowSum::default(), 0);
+            direct.run(&mut |key, value| {
+                pairs += RowSum::pair(key, value);
+                rows += 1;
+                StopScan::when(stopped())
+            })?;
+            Some((pairs, rows))
+        };
+        let (pairs, rows) = std::thread::scope(|scope| {
+            let thread = threads::start_in(scope, "pairs", scan).ok()?;
+            let defect = self.check_structure(ScanRole::default());
+            let scanned = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+            scanned.filter(|_| matches!(defect, Ok(None)))
+        })?;
+        self.rows.set(Some(rows));
+        Some(pairs)
     }
 
     /// Like `check_sequentially`, but on one thread and within this reader's transaction, for a database

@@ -1,5 +1,6 @@
 //! Reads a SQLite state machine without changing it or the files beside it. `check` verifies the file's
-//! integrity, and `sort` reads a file that is larger than memory in key order.
+//! integrity. To read the pairs in key order, `direct` is the fast way for a file that fits into memory, and
+//! `sort` for a larger one.
 //!
 //! A write-ahead log (WAL) that a killed node left is part of the data, so `immutable=1`, which
 //! ignores it, would lose writes. If there is no WAL, `immutable=1` keeps SQLite from creating one.
@@ -14,10 +15,12 @@
 //! ([`hot_journal`]).
 
 mod check;
+mod direct;
 mod sort;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -26,18 +29,25 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
+use self::direct::DirectScan;
+use super::schema::Roots;
 use super::tree_check::TreeCheck;
 use super::vfs::{vfs, vfs_without_locks};
 use super::{OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell_quote};
 use crate::model::expiry::Expiries;
 use crate::os::exit::Exit;
+use crate::os::system_resources::memory;
 use crate::rows::sink::{IdempotentSink, RowSink, StopScan};
 use crate::sqlite;
 
 /// How every source is opened.
 const READ_ONLY: OpenFlags =
     OpenFlags::SQLITE_OPEN_READ_ONLY.union(OpenFlags::SQLITE_OPEN_NO_MUTEX);
+
+/// The memory in which a direct scan keeps pages that it needs again: by default, and at most.
+const KEPT_BYTES: u64 = 2 << 20;
+const MAX_KEPT_BYTES: u64 = 128 << 20;
 
 /// Receives rows with their row IDs; an error ends the scan.
 type TableSink<'a> = &'a mut dyn FnMut(i64, &str, &str) -> Result<(), StopScan>;
@@ -99,14 +109,18 @@ pub(crate) struct SqliteReader {
     tree_check: TreeCheck,
     /// The number of rows, cached because counting them reads the whole index.
     rows: Cell<Option<u64>>,
+    /// Whether the file alone has all data: it has no write-ahead log, and is not in use.
+    is_self_contained: bool,
+    kept_bytes: u64,
 }
 
 impl SqliteReader {
     /// Opens `path`, which must be a state machine.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         let failed = OpenError::sqlite(path);
+        let has_wal = durable::exists(&wal_path(path));
         let opened = (|| {
-            let connection = if durable::exists(&wal_path(path)) {
+            let connection = if has_wal {
                 Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, vfs_without_locks())
             } else {
                 open_without_wal(path)
@@ -123,7 +137,10 @@ impl SqliteReader {
         let connection = opened.map_err(failed)?;
         require_matching_wal(&connection, path)?;
         schema::check(&connection, path)?;
-        Self::from_transaction(connection, path, || false).map_err(failed)
+        Ok(Self {
+            is_self_contained: !has_wal,
+            ..Self::from_transaction(connection, path, || false).map_err(failed)?
+        })
     }
 
     /// Makes a reader from a `connection` to `path` that has begun a transaction. `should_stop` is called
@@ -138,7 +155,27 @@ impl SqliteReader {
             tree_check: TreeCheck::install(&mut connection, should_stop)?,
             connection,
             rows: Cell::default(),
+            is_self_contained: false,
+            kept_bytes: KEPT_BYTES,
         })
+    }
+
+    /// Lets a table whose rows are not in key order be read faster, with more memory.
+    pub(crate) fn allow_more_memory(&mut self) {
+        self.kept_bytes = (memory::total() / 16).min(MAX_KEPT_BYTES);
+    }
+
+    /// The direct scan of the database, which is open as `file`. It reads at random, so the file must fit
+    /// into memory.
+    fn direct<'f>(&self, file: &'f File) -> Option<DirectScan<'f>> {
+        if !self.is_self_contained || !memory::can_hold(self.bytes().ok()?) {
+            return None;
+        }
+        let page_bytes = self
+            .connection
+            .pragma_query_value(None, "page_size", |row| row.get(0));
+        let roots = Roots::read(&self.connection).ok()?;
+        DirectScan::new(file, page_bytes.ok()?, roots, self.kept_bytes)
     }
 
     fn context<T>(&self, result: rusqlite::Result<T>) -> Result<T, SqliteError> {
@@ -187,6 +224,35 @@ impl SqliteReader {
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
         const BY_KEY: &str = "SELECT key, value, rowid FROM state_machine_kv ORDER BY key";
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
+    }
+
+    /// Like `scan`, and faster. The database is open as `file`.
+    pub(crate) fn scan_file(&self, file: &File, sink: RowSink<'_>) -> Result<(), SqliteError> {
+        let (mut done, mut has_ended) = (0_u64, false);
+        let mut counted = |key: &str, value: &str| {
+            done += 1;
+            sink(key, value).inspect_err(|_| has_ended = true)
+        };
+        if self
+            .direct(file)
+            .and_then(|it| it.run(&mut counted))
+            .is_some()
+        {
+            self.rows.set(Some(done));
+            return Ok(());
+        }
+        if has_ended {
+            return Ok(());
+        }
+        let mut position = 0;
+        self.scan(&mut |key, value| {
+            position += 1;
+            if position > done {
+                sink(key, value)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     /// Hands every row to `sink` with its row ID, in table order, which is roughly the order of the file.

@@ -16,32 +16,13 @@ mod tests;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-use rusqlite::Connection;
-
 use self::btree::BTree;
 use self::page_writer::{PageWriter, USABLE_BYTES};
 use crate::rows::stream::Feed;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::pages::{INDEX_LEAF, PageNumber, TABLE_LEAF, local_bytes};
-use crate::sqlite::{KV, MAX_ROW_BYTES, ROW_OVERHEAD_BYTES};
-
-/// The root pages that SQLite has given to the empty table of pairs and to its index.
-#[derive(Clone, Copy)]
-pub(super) struct Roots {
-    table: PageNumber,
-    index: PageNumber,
-}
-
-impl Roots {
-    pub(super) fn read(connection: &Connection) -> rusqlite::Result<Self> {
-        let select = "SELECT rootpage FROM sqlite_schema WHERE tbl_name = ?1 AND type = ?2";
-        let root = |kind| connection.query_row(select, [KV, kind], |row| row.get(0));
-        Ok(Self {
-            table: root("table")?,
-            index: root("index")?,
-        })
-    }
-}
+use crate::sqlite::schema::Roots;
+use crate::sqlite::{MAX_ROW_BYTES, ROW_OVERHEAD_BYTES};
 
 /// Loads pairs into the database `path`, which has no pairs yet. No connection may have it open.
 ///

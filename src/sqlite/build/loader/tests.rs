@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use common::loader_defects::Defect;
 use proptest::prelude::*;
+use rusqlite::Connection;
 
 use super::*;
 use crate::fs::durable;
