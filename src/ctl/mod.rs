@@ -145,12 +145,14 @@ enum CtlCommand {
     /// "ttl" if the key has one. Exits 74 if the output is cut short, and 65 if the node knows that its
     /// data is corrupt.
     Export(keys::ExportOptions),
-    /// Import keys from an export of Aspen, etcd or Consul
+    /// Import keys from a backup, an export, etcd or Consul
     ///
-    /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
-    /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8, or in UTF-16 with a byte order mark.
+    /// A backup is verified first. Any other file has objects {"key":..,"value":..}, one after another
+    /// or in an array, or is the output of `etcdctl get "" --prefix -w json` or `consul kv export`. It
+    /// is in UTF-8, or in UTF-16 with a byte order mark.
+    ///
     /// TTLs are kept, and start from the beginning. Keys with a lease of etcd or a lock of Consul are
-    /// skipped and named. Exits 65 if any key is skipped.
+    /// skipped and named. Exits 65 if any key is skipped, and 1 if the file has no key with the prefix.
     Import(import::ImportOptions),
     /// List the members, add one, or remove one
     Members {

@@ -1,10 +1,9 @@
 //! Turns the bytes of a file into text. A file is UTF-8, unless a byte order mark says that it is
 //! UTF-16, as PowerShell and Notepad write it.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
-use encoding_rs::{Encoding, UTF_8};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 use super::words;
 
@@ -43,15 +42,44 @@ pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
     lines.join("\n").into_bytes()
 }
 
-/// Reads `file` as UTF-8 without a byte order mark. Bytes that are not valid UTF-8 pass unchanged, so
-/// that the caller can say where they are.
+/// Reads `file` as UTF-8 without a byte order mark. What is no text in the file's encoding becomes a byte
+/// that is not valid UTF-8, so that the caller can say where it is. U+FFFD would pass for text.
 pub(crate) fn as_utf8(file: impl Read) -> impl BufRead {
-    BufReader::new(
-        DecodeReaderBytesBuilder::new()
-            .utf8_passthru(true)
-            .strip_bom(true)
-            .build(file),
-    )
+    BufReader::new(Utf8Reader {
+        file: BufReader::new(file),
+        decoder: Some(UTF_8.new_decoder()),
+    })
+}
+
+/// Needs room for a few characters in each read, which [`BufReader`] gives it.
+struct Utf8Reader<R> {
+    file: BufReader<R>,
+    /// `None` after the end of the file.
+    decoder: Option<Decoder>,
+}
+
+impl<R: Read> Read for Utf8Reader<R> {
+    fn read(&mut self, text: &mut [u8]) -> io::Result<usize> {
+        let room = text.len() - 1;
+        while let Some(decoder) = &mut self.decoder {
+            let bytes = self.file.fill_buf()?;
+            let is_end = bytes.is_empty();
+            let (result, read, written) =
+                decoder.decode_to_utf8_without_replacement(bytes, &mut text[..room], is_end);
+            self.file.consume(read);
+            if let DecoderResult::Malformed(..) = result {
+                text[written] = 0xff;
+                return Ok(written + 1);
+            }
+            if is_end {
+                self.decoder = None;
+            }
+            if written > 0 {
+                return Ok(written);
+            }
+        }
+        Ok(0)
+    }
 }
 
 /// `text` in each encoding of Unicode, with a byte order mark.

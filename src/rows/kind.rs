@@ -35,12 +35,17 @@ impl FileKind {
                 n => filled += n,
             }
         }
-        Ok(match &start[..filled] {
+        Ok(Self::of_start(&start[..filled]))
+    }
+
+    /// The kind of a file that begins with these bytes.
+    pub(crate) fn of_start(start: &[u8]) -> Self {
+        match start {
             [] => Self::Empty,
             bytes if bytes.starts_with(&MAGIC) => Self::Redb,
-            bytes if bytes == SQLITE_MAGIC => Self::Sqlite,
+            bytes if bytes.starts_with(SQLITE_MAGIC) => Self::Sqlite,
             _ => Self::Unknown,
-        })
+        }
     }
 }
 

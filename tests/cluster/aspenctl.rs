@@ -6,6 +6,7 @@ mod elections;
 mod health;
 mod hung_nodes;
 mod import_and_prefixes;
+mod import_of_backups;
 mod invalid_input;
 mod member_changes;
 mod member_settings;

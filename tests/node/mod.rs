@@ -1,7 +1,7 @@
 //! One node as a process: its life cycle, its API, its status page, and its behaviour with hung
 //! disks, full disks and locks.
 
-mod api;
+pub(crate) mod api;
 mod disk;
 pub(crate) mod monitoring;
 mod process;

@@ -116,7 +116,7 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
                 continue;
             }
             Ok(None) => format!(
-                "{} has no readable backup time; to restore it, name the file",
+                "{} has no readable backup time; to use it, name the file",
                 file.display()
             ),
             Err(error) => Chain(&error).to_string(),
@@ -197,11 +197,16 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 /// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
 /// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
 pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
+    Ok(examine_and_keep(path)?.0)
+}
+
+/// Like [`examine`], and also returns the file, which stays locked.
+pub(super) fn examine_and_keep(path: &Path) -> Result<(VerifiedBackup, Source), CtlError> {
     let path = &resolve_path(path)?;
     let dir = DataDir::new(durable::parent(path));
     let mut node_files = dir.data_files().to_vec();
     node_files.push(dir.legacy_sqlite_log());
-    read_all(path).map_err(|error| match error {
+    read_and_keep(path).map_err(|error| match error {
         CtlError::Source(error) if !names::is_among(path, &node_files) => {
             advise_for_backup(error.into())
         }
@@ -224,7 +229,7 @@ pub(super) fn examine_received(
     let mut source = open(path)?;
     source.set_sort_dir(durable::parent(path));
     source.sort();
-    read_rows(source, path)
+    read_rows(&mut source, path)
 }
 
 /// Adds the next step to an `error` in reading a backup.
@@ -252,20 +257,24 @@ pub(super) fn warn_of(path: &Path, overrides: &SourceOverrides) {
 
 /// Like [`examine`], without advice in its errors.
 pub(crate) fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
+    Ok(read_and_keep(path)?.0)
+}
+
+fn read_and_keep(path: &Path) -> Result<(VerifiedBackup, Source), CtlError> {
     let mut source = open(path)?;
     source.set_sort_dir(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
-    read_rows(source, path)
+    Ok((read_rows(&mut source, path)?, source))
 }
 
-fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError> {
+fn read_rows(source: &mut Source, path: &Path) -> Result<VerifiedBackup, CtlError> {
     let metadata = source.metadata()?;
     let bar = progress::keys();
     let digest = |source: &Source| store::digest_file(source, &metadata, &|| bar.inc(1));
-    let (digests, has_checksum) = digest(&source).or_else(|error| {
+    let (digests, has_checksum) = digest(source).or_else(|error| {
         source.fall_back_to_backend(error)?;
         bar.reset();
-        digest(&source)
+        digest(source)
     })?;
     bar.finish_and_clear();
     let pairs = digests.pairs;

@@ -2,7 +2,7 @@
 //! before it is passed on, so it rests in a temporary file.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Seek as _, Write as _};
+use std::io::{self, IsTerminal as _, Read as _, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,6 +20,8 @@ use crate::telemetry::Chain;
 
 /// Standard input, a named pipe, or a descriptor such as the shell's `<(...)`.
 pub(crate) struct InputStream {
+    /// What was read from `file` already.
+    start: Vec<u8>,
     file: File,
     /// For messages.
     pub(crate) name: String,
@@ -36,8 +38,8 @@ impl InputStream {
                 return Err(CtlError::Usage(reason.to_owned()));
             }
             let file = io::stdin().as_fd().try_clone_to_owned().map_err(failed)?;
-            let (file, name) = (file.into(), "standard input".to_owned());
-            return Ok(Some(Self { file, name }));
+            let name = Path::new("standard input");
+            return Ok(Some(Self::begun(Vec::new(), file.into(), name)));
         }
         let followed = durable::follow(path).map_err(failed)?;
         let flags = match durable::metadata(&followed).map(|it| it.file_type()) {
@@ -50,8 +52,13 @@ impl InputStream {
         let mut options = File::options();
         let options = options.read(true).custom_flags(flags | libc::O_NOCTTY);
         let file = options.open(&followed).map_err(failed)?;
-        let name = path.display().to_string();
-        Ok(Some(Self { file, name }))
+        Ok(Some(Self::begun(Vec::new(), file, path)))
+    }
+
+    /// A stream whose `start` was read from `file` already.
+    pub(crate) fn begun(start: Vec<u8>, file: File, name: &Path) -> Self {
+        let name = name.display().to_string();
+        Self { start, file, name }
     }
 
     /// Saves the stream for `place` (see [`create`]), and calls `work` with the file. Its
@@ -68,7 +75,8 @@ impl InputStream {
     /// Fills `spool` with the stream.
     pub(crate) fn save(&self, mut spool: TemporaryFile) -> Result<TemporaryFile, CtlError> {
         let bar = progress::bytes(None);
-        let copied = io::copy(&mut bar.wrap_read(&self.file), &mut spool.file);
+        let mut stream = bar.wrap_read(self.start.chain(&self.file));
+        let copied = io::copy(&mut stream, &mut spool.file);
         bar.finish_and_clear();
         copied.map_err(CtlError::file("save the input as", &spool.path))?;
         let mut start = [0; 8];

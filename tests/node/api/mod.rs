@@ -16,7 +16,7 @@ mod raw_clients;
 mod raw_lock;
 mod raw_upload;
 mod reads;
-pub(super) mod rights;
+pub(crate) mod rights;
 mod schemathesis;
 mod shared_lock;
 mod tls_and_auth;

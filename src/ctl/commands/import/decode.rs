@@ -21,15 +21,21 @@ pub(super) enum Decoded {
 
 pub(super) struct RowDecoder<'a> {
     format: Option<ImportFormat>,
+    prefix: &'a str,
     take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 }
 
 impl<'a> RowDecoder<'a> {
     pub(super) fn new(
         format: Option<ImportFormat>,
+        prefix: &'a str,
         take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
     ) -> Self {
-        Self { format, take }
+        Self {
+            format,
+            prefix,
+            take,
+        }
     }
 
     /// `is_partial` is what the file says of itself.
@@ -47,9 +53,13 @@ impl<'a> RowDecoder<'a> {
     }
 
     pub(super) fn add(&mut self, mut row: ImportRow) -> Result<(), CtlError> {
+        let format = self.format.or(row.marked_by).unwrap_or_default();
+        if self.is_outside_prefix(&row.key, format) {
+            return Ok(());
+        }
         let place = row.place;
         let flags = row.flags.take();
-        let pair = match self.pair_of(row) {
+        let pair = match Self::pair_of(row, format) {
             Ok(pair) => pair,
             Err(reason) => {
                 let skipped = format!("{place} cannot be imported: {}", excerpt(reason));
@@ -65,9 +75,18 @@ impl<'a> RowDecoder<'a> {
         (self.take)(Decoded::Pair(pair))
     }
 
+    /// Compares bytes, so that a binary key elsewhere is no error. False for a key that cannot be read.
+    fn is_outside_prefix(&self, key: &Value, format: ImportFormat) -> bool {
+        match key.as_str() {
+            Some(key) if format == ImportFormat::Etcd => STANDARD
+                .decode(key)
+                .is_ok_and(|key| !key.starts_with(self.prefix.as_bytes())),
+            key => key.is_some_and(|key| !key.starts_with(self.prefix)),
+        }
+    }
+
     /// The error is why the row cannot be imported.
-    fn pair_of(&self, row: ImportRow) -> Result<Pair, String> {
-        let format = self.format.or(row.marked_by).unwrap_or_default();
+    fn pair_of(row: ImportRow, format: ImportFormat) -> Result<Pair, String> {
         let key = text_of(row.key, format == ImportFormat::Etcd)
             .map_err(|reason| format!("its key {reason}"))?;
         limits::check_pair(&key, "").map_err(|invalid| invalid.to_string())?;

@@ -1,15 +1,19 @@
 //! `aspenctl import`: sets the keys of a file, in memory that does not grow with the file.
 //!
+//! - `backup`: verifies a backup, and reads its pairs.
 //! - `rows`: finds the rows in JSON of any layout.
 //! - `survey`: judges what the rows hold, before any is written.
 //! - `decode`: turns a row into a key and a value.
 //! - `writer`: sorts the pairs, and sends them in batches.
+//! - `missing`: writes a batch without overwriting a key.
 //!
 //! A row that cannot be written, or whose key would lose its lease, is named and skipped, and the import
 //! fails after it has written the others. What is no row at all ends the import, after the rows before it.
 
+mod backup;
 mod decode;
 mod field;
+mod missing;
 mod rows;
 mod survey;
 #[cfg(test)]
@@ -24,16 +28,23 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
+use self::backup::ImportedBackup;
 use self::decode::{Decoded, RowDecoder};
 use self::rows::{ImportFormat, RowsError};
 use self::survey::RowSurvey;
-use self::writer::SortingWriter;
+use self::writer::{SortingWriter, Tally};
+use super::verify_backup;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
-use crate::ctl::files::spool;
+use crate::ctl::files::compressed;
+use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
+use crate::fs::durable;
 use crate::input::path::visible_path;
 use crate::input::standard_stream;
+use crate::protocol::api::requests::Pair;
+use crate::rows::kind::FileKind;
+use crate::sqlite::pair_spool::PairSpool;
 
 /// A pipe with less than this needs no temporary file.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -44,10 +55,16 @@ type ImportInput = io::Chain<Cursor<Vec<u8>>, io::Take<File>>;
 /// Options of `aspenctl import`.
 #[derive(Args, Debug)]
 pub(crate) struct ImportOptions {
-    /// The file; - is standard input
+    /// The file, or a directory for the newest backup in it; - is standard input
     #[arg(value_parser = visible_path())]
     pub(crate) file: PathBuf,
-    /// The format of the file [default: detected from the fields of its rows]
+    /// Import only the keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Never overwrite a key, not even one that is written during the import
+    #[arg(long)]
+    missing_only: bool,
+    /// The format of a JSON file [default: detected from the fields of its rows]
     #[arg(long, ignore_case = true)]
     format: Option<ImportFormat>,
     /// No effect: TTLs are always kept
@@ -55,30 +72,90 @@ pub(crate) struct ImportOptions {
     _keep_ttl: bool,
 }
 
+/// Returns false, which means exit code 1, if the file has no key with the prefix.
 #[allow(clippy::disallowed_methods)] // the file may be a pipe, and is only read
 pub(crate) fn import(
     client: &Client,
     options: &ImportOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let path = options.file.as_path();
-    let (file, name) = if standard_stream::is_input(path) {
-        (
-            io::stdin().as_fd().try_clone_to_owned().map(File::from),
-            Path::new("standard input"),
-        )
+    let is_input = standard_stream::is_input(&options.file);
+    let (file, name) = if is_input {
+        let file = io::stdin().as_fd().try_clone_to_owned();
+        (file.map(File::from), PathBuf::from("standard input"))
     } else {
-        (File::open(path), path)
+        let path = verify_backup::newest_in(&options.file)?;
+        (File::open(&path), path)
     };
-    let file = file.map_err(CtlError::file("read", name))?;
+    let failed = CtlError::file("read", &name);
+    let file = file.map_err(failed)?;
+    // Even an empty file is not imported into two clusters.
+    client.responding()?;
+    let mut start = Vec::new();
+    (&file)
+        .take(BUFFER_BYTES as u64)
+        .read_to_end(&mut start)
+        .map_err(failed)?;
+    if let Some(what) = compressed::describe(&start) {
+        return Err(CtlError::Data(format!("{} {what}", name.display())));
+    }
+    let tally = if let FileKind::Sqlite | FileKind::Redb = FileKind::of_start(&start) {
+        if options.format.is_some() {
+            let name = name.display();
+            let reason = format!("{name} is a backup, and --format is for JSON; leave it out");
+            return Err(CtlError::Usage(reason));
+        }
+        let verify = |path: &Path| ImportedBackup::verify(path, &name, &options.prefix);
+        let is_named = durable::follow(&name).is_ok_and(|it| durable::require_file(&it).is_ok());
+        let backup = if is_named && !is_input {
+            verify(&name)
+        } else {
+            // The copy stays readable through its open descriptors.
+            InputStream::begun(start, file, &name).as_file(&spool::temporary_place(), verify)
+        }?;
+        import_backup(client, options, &backup)?
+    } else {
+        import_json(client, options, start, file, &name)?
+    };
+    report(&tally, options, &name, json)
+}
+
+fn import_backup(
+    client: &Client,
+    options: &ImportOptions,
+    backup: &ImportedBackup,
+) -> Result<Tally, CtlError> {
+    let mut writer = SortingWriter::new(client, backup.has_ttl(), options.missing_only);
+    let mut skipped = 0;
+    let read = backup.read(&mut |decoded| {
+        pair_or_report(decoded, &mut skipped).map_or(Ok(()), |pair| writer.add(pair))
+    });
+    read.map_err(|error| writer.stopped_by(error))?;
+    let tally = writer.finish()?;
+    if tally.expiring > 0 {
+        output::stderr_line(&format!(
+            "aspenctl: {} will expire after the TTL in the backup, counted from now; until then, a \
+             lock among them is held",
+            output::keys(tally.expiring)
+        ));
+    }
+    Ok(Tally { skipped, ..tally })
+}
+
+/// `start` was read from `file` already.
+fn import_json(
+    client: &Client,
+    options: &ImportOptions,
+    start: Vec<u8>,
+    file: File,
+    name: &Path,
+) -> Result<Tally, CtlError> {
     let length = file
         .metadata()
         .ok()
         .filter(|it| it.is_file())
         .map(|it| it.len());
-    // Even an empty file is not imported into two clusters.
-    client.responding()?;
-    let (input, survey) = surveyed(file, name)?;
+    let (input, survey) = surveyed(start, file, name)?;
     let refusal = |reason: &str| {
         CtlError::Data(format!(
             "nothing is imported, because {} {reason}",
@@ -97,38 +174,52 @@ pub(crate) fn import(
     if let Some(note) = verdict.note {
         output::stderr_line(&format!("aspenctl: {note}"));
     }
-    let bar = progress::bytes(length);
-    let mut writer = SortingWriter::new(client, survey.has_ttl);
-    let mut skipped = 0_u64;
-    let mut expiring = 0_u64;
-    let read = read(bar.wrap_read(input), verdict.format, &mut |decoded| {
-        let text = match decoded {
-            Decoded::Pair(pair) => {
-                expiring += u64::from(pair.ttl.is_some());
-                return writer.add(pair);
-            }
-            Decoded::Note(text) => text,
-            Decoded::Skipped(text) => {
-                skipped += 1;
-                text
-            }
+    let mut writer = SortingWriter::new(client, survey.has_ttl, options.missing_only);
+    // Of several rows with one key the last wins. If it may not overwrite the first, it must be known
+    // before that one is written.
+    let dir = spool::temporary_dir();
+    let spool_failed = CtlError::file("keep the keys in a temporary file in", &dir);
+    let last_rows = options.missing_only.then(|| PairSpool::new(&dir));
+    let last_rows = last_rows.transpose().map_err(spool_failed)?;
+    let (mut skipped, bar) = (0, progress::bytes(length));
+    let mut take = |decoded| {
+        let pair = match decoded {
+            Decoded::Pair(pair) => Some(pair),
+            other => bar.suspend(|| pair_or_report(other, &mut skipped)),
         };
-        bar.suspend(|| output::stderr_line(&format!("aspenctl: {text}")));
-        Ok(())
-    });
+        match (pair, &last_rows) {
+            (None, _) => Ok(()),
+            (Some(pair), None) => writer.add(pair),
+            (Some(Pair { key, value, ttl }), Some(rows)) => {
+                rows.set(&key, &value, ttl).map_err(spool_failed)
+            }
+        }
+    };
+    let input = bar.wrap_read(input);
+    let read = read(input, verdict.format, &options.prefix, &mut take);
     if let Err(RowsError::Taking(error)) = read {
         return Err(error);
     }
-    let imported = writer.flush()?;
+    if let Some(rows) = last_rows {
+        let added = rows.for_each(spool_failed, |pair| {
+            writer.add(Pair {
+                key: pair.key.into(),
+                value: pair.value.into(),
+                ttl: pair.ttl,
+            })
+        });
+        added.map_err(|error| writer.stopped_by(error))?;
+    }
+    let tally = writer.finish()?;
     bar.finish_and_clear();
     // In other files than exports, such as those of DNS records, that field may not be about the key.
-    if expiring > 0 {
+    if tally.expiring > 0 {
         output::stderr_line(&format!(
             "aspenctl: {} will expire after the seconds in the field \"ttl\", counted from now",
-            output::keys(expiring)
+            output::keys(tally.expiring)
         ));
     }
-    let file = name.display();
+    let imported = tally.imported;
     match read {
         Err(RowsError::Taking(error)) => Err(error),
         Err(RowsError::Io(error)) => Err(CtlError::Import {
@@ -136,26 +227,66 @@ pub(crate) fn import(
             source: Box::new(CtlError::file("read", name)(error)),
         }),
         Err(RowsError::Invalid(place, reason)) => Err(CtlError::Data(format!(
-            "{place} of {file} {reason}; the {imported} keys before it are imported"
+            "{place} of {} {reason}; the {imported} keys before it are imported",
+            name.display()
         ))),
-        Ok(()) if skipped > 0 => Err(CtlError::Data(format!(
-            "skipped {skipped} of the rows of {file}, for the reasons above; {} imported",
-            output::keys(imported)
-        ))),
-        Ok(()) if json => output::json(&json!({ "imported": imported })).map(|()| true),
-        Ok(()) => output::line(&format!("{} imported", output::keys(imported))).map(|()| true),
+        Ok(()) => Ok(Tally { skipped, ..tally }),
     }
 }
 
-/// Reads all rows of `file`, and returns it ready to be read again. For that, the rows of a pipe rest in
-/// a temporary file.
-fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, RowSurvey), CtlError> {
+/// Prints anything but a pair, and counts it if a row is `skipped`.
+fn pair_or_report(decoded: Decoded, skipped: &mut usize) -> Option<Pair> {
+    *skipped += usize::from(matches!(decoded, Decoded::Skipped(_)));
+    match decoded {
+        Decoded::Pair(pair) => return Some(pair),
+        Decoded::Note(text) | Decoded::Skipped(text) => {
+            output::stderr_line(&format!("aspenctl: {text}"));
+        }
+    }
+    None
+}
+
+fn report(
+    tally: &Tally,
+    options: &ImportOptions,
+    name: &Path,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let (name, prefix) = (name.display(), &options.prefix);
+    let mut text = format!("{} imported", output::keys(tally.imported));
+    let mut object = json!({ "imported": tally.imported });
+    if options.missing_only {
+        text += &format!(", {} already present", tally.existing);
+        object["existing"] = tally.existing.into();
+    }
+    if tally.skipped > 0 {
+        return Err(CtlError::Data(format!(
+            "skipped {} of the rows of {name}, for the reasons above; {text}",
+            tally.skipped
+        )));
+    }
+    if json {
+        output::json(&object)?;
+    } else {
+        output::line(&text)?;
+    }
+    let is_found = prefix.is_empty() || tally.imported + tally.existing > 0;
+    if !is_found {
+        output::stderr_line(&format!(
+            "aspenctl: no key in {name} begins with {prefix:?}"
+        ));
+    }
+    Ok(is_found)
+}
+
+/// Reads all rows of `start` and then of `file`, and returns them ready to be read again. For that, the
+/// rows of a pipe rest in a temporary file.
+fn surveyed(
+    start: Vec<u8>,
+    mut file: File,
+    name: &Path,
+) -> Result<(ImportInput, RowSurvey), CtlError> {
     let failed = CtlError::file("read", name);
-    let mut start = Vec::new();
-    (&file)
-        .take(BUFFER_BYTES as u64)
-        .read_to_end(&mut start)
-        .map_err(failed)?;
     if start.len() < BUFFER_BYTES {
         // A terminal or a named pipe may give more after its end, which the survey has not seen.
         let found = survey(&start[..]);
@@ -189,15 +320,17 @@ fn survey(input: impl Read) -> RowSurvey {
 
 /// Added to the error about a file that has no valid row.
 const ACCEPTED: &str = "import reads uncompressed JSON in UTF-8, as `aspenctl export`, \
-                        `etcdctl get \"\" --prefix -w json` and `consul kv export` write it";
+                        `etcdctl get \"\" --prefix -w json` and `consul kv export` write it, \
+                        and backups";
 
-/// Hands the rows of `input` to `take`, in their order.
+/// Hands the rows of `input` whose keys have the `prefix` to `take`, in their order.
 fn read(
     input: impl Read,
     format: Option<ImportFormat>,
+    prefix: &str,
     take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 ) -> Result<(), RowsError> {
-    let mut decoder = RowDecoder::new(format, take);
+    let mut decoder = RowDecoder::new(format, prefix, take);
     let mut has_rows = false;
     let read = rows::read(input, &mut |row| {
         has_rows = true;
@@ -222,7 +355,7 @@ pub fn imported_pairs(file: &[u8], format: Option<&str>) -> Vec<(String, String)
     let given = format.and_then(|name| clap::ValueEnum::from_str(name, false).ok());
     let mut pairs = Vec::new();
     if let Ok(verdict) = survey(file).verdict(given) {
-        let _ = read(file, verdict.format, &mut |decoded| {
+        let _ = read(file, verdict.format, "", &mut |decoded| {
             if let Decoded::Pair(pair) = decoded {
                 pairs.push((pair.key, pair.value));
             }

@@ -247,8 +247,8 @@ impl RowWalk<'_> {
             }
             Category::Eof => "is cut short: the file ends in the middle of its JSON".to_owned(),
             Category::Syntax if what == "invalid unicode code point" => {
-                "is not UTF-8 (if the file is in Windows-1252, which Windows calls ANSI, save it \
-                 as UTF-8, or pass it through `iconv -f WINDOWS-1252 -t UTF-8`)"
+                "is not valid UTF-8 or UTF-16 (if the file is in Windows-1252, which Windows calls ANSI, \
+                 save it as UTF-8, or pass it through `iconv -f WINDOWS-1252 -t UTF-8`)"
                     .to_owned()
             }
             Category::Data => format!("is not {EXPECTED}: {what}"),

@@ -13,7 +13,7 @@ fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>
             verdict.format
         }
     };
-    let read = read(file.as_ref(), format, &mut |decoded| {
+    let read = read(file.as_ref(), format, "", &mut |decoded| {
         match decoded {
             Decoded::Pair(pair) => pairs.push(format!("{}={}", pair.key, pair.value)),
             Decoded::Skipped(text) | Decoded::Note(text) => said.push(text),
@@ -267,6 +267,41 @@ fn keys_of_several_namespaces_are_refused_in_any_format() {
     }
 }
 
+/// Regression: such a value was imported with U+FFFD in it.
+#[test]
+fn a_lone_surrogate_in_utf_16_is_refused_and_a_real_replacement_character_is_not() {
+    let text = format!("{PLAIN}\n{{\"key\":\"odd\",\"value\":\"\u{fffd}\"}}");
+    let [mut file, ..] = as_windows_saves(&text);
+    assert_eq!(outcome(&file, None).0[3], "odd=\u{fffd}");
+    for high_byte in [0xd8, 0xdc] {
+        let at = file.len() - 5;
+        file[at] = high_byte;
+        let (pairs, said) = outcome(&file, None);
+        assert_eq!(pairs, PAIRS);
+        assert!(
+            said.starts_with("line 4 is not valid UTF-8 or UTF-16"),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn a_prefix_selects_decoded_keys_and_the_faults_of_other_rows_do_not_count() {
+    let binary = r#"{"key":"/w==","create_revision":5,"value":"/w==","lease":7}"#;
+    for file in [PLAIN, &format!("{ETCD}\n{binary}"), CONSUL] {
+        let mut pairs = Vec::new();
+        let mut take = |decoded| {
+            let Decoded::Pair(pair) = decoded else {
+                panic!("a row of {file} is named");
+            };
+            pairs.push((pair.key, pair.value));
+            Ok(())
+        };
+        read(file.as_bytes(), None, "po", &mut take).unwrap();
+        assert_eq!(pairs, [("port".to_owned(), "8080".to_owned())]);
+    }
+}
+
 #[test]
 fn a_fault_is_named_with_its_place_after_the_rows_before_it() {
     let (ansi, ..) = encoding_rs::WINDOWS_1252.encode(PLAIN);
@@ -274,7 +309,7 @@ fn a_fault_is_named_with_its_place_after_the_rows_before_it() {
     for (rest, named) in [
         (
             &ansi[..],
-            "line 4 is not UTF-8 (if the file is in Windows-1252",
+            "line 4 is not valid UTF-8 or UTF-16 (if the file is in Windows-1252",
         ),
         (b"[{\"key\":\"a", "row 4 in line 4 is cut short"),
         (
@@ -331,7 +366,7 @@ fn rows_are_handed_over_before_their_array_ends() {
     for start in ["", "[", r#"{"kvs":["#] {
         let rows = Endless(r#"{"key":"YQ==","value":""},"#.bytes().cycle());
         let mut stop = |_| Err(CtlError::Usage(String::new()));
-        let read = read(start.as_bytes().chain(rows), None, &mut stop);
+        let read = read(start.as_bytes().chain(rows), None, "", &mut stop);
         assert!(matches!(read, Err(RowsError::Taking(_))));
     }
 }

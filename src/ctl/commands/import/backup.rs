@@ -1,0 +1,84 @@
+//! Reads the pairs of a backup, or of any other file that `restore` takes.
+
+use std::path::Path;
+
+use super::decode::Decoded;
+use crate::ctl::commands::verify_backup;
+use crate::ctl::error::CtlError;
+use crate::ctl::{output, progress};
+use crate::datafile::reader::Source;
+use crate::input::excerpt::excerpt;
+use crate::migration::detect::standalone::SourceOverrides;
+use crate::migration::live;
+use crate::model::expiry::Expiries;
+use crate::model::limits;
+use crate::protocol::api::requests::Pair;
+use crate::rows::sink::StopScan;
+
+/// A backup that was verified, and has been open and locked since.
+pub(super) struct ImportedBackup {
+    source: Source,
+    /// Only those of keys with the prefix.
+    expiries: Expiries,
+    prefix: String,
+}
+
+impl ImportedBackup {
+    /// `name` is what the operator calls the file at `path`.
+    pub(super) fn verify(path: &Path, name: &Path, prefix: &str) -> Result<Self, CtlError> {
+        let path = verify_backup::resolve_path(path)?;
+        live::require_finished(&path)?;
+        let (verified, source) = verify_backup::examine_and_keep(&path)?;
+        let mut expiries = source.expiries()?;
+        expiries.retain(|key, _| key.starts_with(prefix));
+        for key in SourceOverrides::read(&path).stale_ttls {
+            expiries.remove(&key);
+        }
+        let made = verified.backed_up_at.map(|at| format!(", made at {at}"));
+        output::stderr_line(&format!(
+            "aspenctl: {} is a backup of {}{}",
+            name.display(),
+            output::keys(verified.keys),
+            made.unwrap_or_default()
+        ));
+        Ok(Self {
+            source,
+            expiries,
+            prefix: prefix.to_owned(),
+        })
+    }
+
+    pub(super) fn has_ttl(&self) -> bool {
+        !self.expiries.is_empty()
+    }
+
+    /// Hands the pairs with the prefix to `take`, in key order.
+    pub(super) fn read(
+        &self,
+        take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
+    ) -> Result<(), CtlError> {
+        let (mut taken, bar) = (Ok(()), progress::keys());
+        self.source.scan(&mut |key, value| {
+            if !key.starts_with(&self.prefix) {
+                return StopScan::when(*key > *self.prefix);
+            }
+            // A legacy node accepted keys and values that no client may write any more.
+            taken = take(match limits::check_pair(key, value) {
+                Ok(()) => Decoded::Pair(Pair {
+                    key: key.to_owned(),
+                    value: value.to_owned(),
+                    ttl: self.expiries.get(key).map(|(_, ttl)| *ttl),
+                }),
+                Err(invalid) => Decoded::Skipped(format!(
+                    "the key {:?} cannot be imported: {invalid}",
+                    excerpt(key)
+                )),
+            });
+            bar.inc(1);
+            StopScan::when(taken.is_err())
+        })?;
+        bar.finish_and_clear();
+        taken?;
+        Ok(self.source.require_unchanged()?)
+    }
+}
