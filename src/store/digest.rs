@@ -79,19 +79,24 @@ impl<'a> Digesting<'a> {
 }
 
 /// Computes the digests of a file that no node has open. Also returns whether the file has a row
-/// checksum, and fails if the rows do not match that checksum. Calls `on_pair` for each pair.
+/// checksum, and fails if the rows do not match that checksum. Calls `on_pair` for each pair that it reads.
 pub(crate) fn digest_file(
     source: &Source,
     metadata: &Metadata,
     on_pair: &dyn Fn(),
 ) -> Result<(StateDigests, bool), SourceError> {
     let mut digesting = Digesting::new(&|| false);
-    source.scan(&mut |key, value| {
-        on_pair();
-        digesting.pair(key, value)
-    })?;
-    let pairs = digesting.sum;
+    let checked = source.checked_pairs();
+    if checked.is_none() {
+        source.scan(&mut |key, value| {
+            on_pair();
+            digesting.pair(key, value)
+        })?;
+    }
+    let pairs = checked.map_or(digesting.sum, |(_, sum)| sum);
     source.scan_idempotency(&mut |index, key, record| digesting.idempotent(index, key, record))?;
     let has_checksum = source.require_checksum(pairs)?;
-    Ok((digesting.finish(metadata).0, has_checksum))
+    let (mut digests, _) = digesting.finish(metadata);
+    digests.pairs = checked.map_or(digests.pairs, |(digest, _)| digest);
+    Ok((digests, has_checksum))
 }

@@ -45,6 +45,7 @@ use self::lock::lock_sqlite;
 pub(crate) use self::page_by_page::CheckedPairs;
 pub(crate) use self::peek::legacy_node_ids;
 use crate::model::checksum::{Coverage, RowSum};
+use crate::model::digest::RowsDigest;
 use crate::model::expiry::Expiries;
 use crate::model::{later_legacy, raft_metadata};
 use crate::redb::check::{CommitChoice, LeafCheck, Trees};
@@ -369,6 +370,14 @@ impl Source {
             Ok(())
         } else {
             Err(SourceError::Changed(self.path.clone()))
+        }
+    }
+
+    /// The digest and the row sum of the pairs, if the integrity check has computed them on its way.
+    pub(crate) fn checked_pairs(&self) -> Option<(RowsDigest, RowSum)> {
+        match &self.reader {
+            Reader::Sqlite(reader) => reader.checked_pairs(),
+            Reader::Redb(_) => None,
         }
     }
 

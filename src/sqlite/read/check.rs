@@ -29,6 +29,7 @@ use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
 use crate::model::checksum::RowSum;
+use crate::model::digest::{Digester, RowBatch};
 use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::rows::sink::StopScan;
@@ -74,21 +75,25 @@ impl SqliteReader {
     ) -> Option<RowSum> {
         let direct = self.direct(file)?;
         let scan = move || {
-            let (mut pairs, mut rows) = (RowSum::default(), 0);
+            let mut pairs = RowSum::default();
+            let (mut digester, mut batch) = (Digester::default(), RowBatch::default());
             direct.run(&mut |key, value| {
                 pairs += RowSum::pair(key, value);
-                rows += 1;
+                batch.push(key.as_bytes(), value.as_bytes());
+                digester.drain_if_full(&mut batch);
                 StopScan::when(stopped())
             })?;
-            Some((pairs, rows))
+            digester.batch(&batch);
+            Some((digester.finish(), pairs))
         };
-        let (pairs, rows) = std::thread::scope(|scope| {
+        let (digest, pairs) = std::thread::scope(|scope| {
             let thread = threads::start_in(scope, "pairs", scan).ok()?;
             let defect = self.check_structure(ScanRole::default());
             let scanned = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
             scanned.filter(|_| matches!(defect, Ok(None)))
         })?;
-        self.rows.set(Some(rows));
+        self.rows.set(Some(digest.rows));
+        self.checked_pairs.set(Some((digest, pairs)));
         Some(pairs)
     }
 

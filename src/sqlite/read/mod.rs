@@ -35,6 +35,8 @@ use super::tree_check::TreeCheck;
 use super::vfs::{vfs, vfs_without_locks};
 use super::{OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell_quote};
+use crate::model::checksum::RowSum;
+use crate::model::digest::RowsDigest;
 use crate::model::expiry::Expiries;
 use crate::os::exit::Exit;
 use crate::os::system_resources::memory;
@@ -109,6 +111,8 @@ pub(crate) struct SqliteReader {
     tree_check: TreeCheck,
     /// The number of rows, cached because counting them reads the whole index.
     rows: Cell<Option<u64>>,
+    /// What the integrity check has found, if it has read the pairs in key order.
+    checked_pairs: Cell<Option<(RowsDigest, RowSum)>>,
     /// Whether the file alone has all data: it has no write-ahead log, and is not in use.
     is_self_contained: bool,
     kept_bytes: u64,
@@ -155,6 +159,7 @@ impl SqliteReader {
             tree_check: TreeCheck::install(&mut connection, should_stop)?,
             connection,
             rows: Cell::default(),
+            checked_pairs: Cell::default(),
             is_self_contained: false,
             kept_bytes: KEPT_BYTES,
         })
@@ -202,6 +207,10 @@ impl SqliteReader {
         let rows = self.context(sqlite::count_pairs(&self.connection))?;
         self.rows.set(Some(rows));
         Ok(rows)
+    }
+
+    pub(crate) fn checked_pairs(&self) -> Option<(RowsDigest, RowSum)> {
+        self.checked_pairs.get()
     }
 
     pub(crate) fn meta(&self) -> Result<BTreeMap<String, Vec<u8>>, SqliteError> {
