@@ -181,6 +181,7 @@ impl LockedSource {
             stop: self.stop,
             commit: self.commit,
             rebuilt_bookkeeping: false,
+            has_unchecked_pairs: false,
             sorting: Sorting::default(),
             file: self.file,
         })
@@ -198,6 +199,8 @@ pub struct Source {
     stop: Arc<AtomicBool>,
     commit: CommitChoice,
     rebuilt_bookkeeping: bool,
+    /// Whether the check of a SQLite source has left its pairs to the scan.
+    has_unchecked_pairs: bool,
     sorting: Sorting,
     /// Holds the lock. This field comes last, so that the lock is released after the reader is closed.
     file: File,
@@ -287,9 +290,9 @@ impl Source {
         self.check(role, LeafCheck::Always)
     }
 
-    /// Like [`check_integrity`](Self::check_integrity) for a state machine, but may skip the leaves
-    /// that hold a redb file's pairs, because [`scan`](Self::scan) verifies them anyway. The source is
-    /// known to be intact only once that scan has succeeded, too.
+    /// Like [`check_integrity`](Self::check_integrity) for a state machine, but may skip the pairs,
+    /// because a [`stream`](stream::stream) of the rows verifies them anyway. The source is known to be
+    /// intact only once that has succeeded, too.
     pub(crate) fn check_before_scan(&mut self) -> Result<(), SourceError> {
         self.check(FileRole::StateMachine, LeafCheck::UnlessCached)
     }
@@ -299,18 +302,26 @@ impl Source {
             let checked = self.check_redb(role, leaf_check);
             return checked.map_err(|error| unless_stopped(&self.stop, error));
         };
-        let stop = &self.stop;
-        let stopped = || stop.load(Ordering::Relaxed);
-        match reader.check_integrity(&self.file, &stopped)? {
-            _ if stopped() => {}
-            Err(defect) => return Err(SourceError::wrong_rows(&self.path, defect)),
-            Ok(pairs) => drop(self.require_checksum(pairs)?),
+        self.has_unchecked_pairs = matches!(leaf_check, LeafCheck::UnlessCached)
+            && reader.check_before_direct_scan(&self.file);
+        if !self.has_unchecked_pairs {
+            self.check_sqlite(reader)?;
         }
         self.sort();
         if self.stop.load(Ordering::Relaxed) {
             Err(SourceError::Stopped)
         } else {
             Ok(())
+        }
+    }
+
+    fn check_sqlite(&self, reader: &SqliteReader) -> Result<(), SourceError> {
+        let stop = &self.stop;
+        let stopped = || stop.load(Ordering::Relaxed);
+        match reader.check_integrity(&self.file, &stopped)? {
+            _ if stopped() => Err(SourceError::Stopped),
+            Err(defect) => Err(SourceError::wrong_rows(&self.path, defect)),
+            Ok(pairs) => self.require_checksum(pairs).map(drop),
         }
     }
 
@@ -436,7 +447,16 @@ impl Source {
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
         match (&self.sorting, &self.reader) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
-            (_, Reader::Sqlite(reader)) => Ok(reader.scan_file(&self.file, sink)?),
+            (_, Reader::Sqlite(reader)) => {
+                let finish_check = || {
+                    if self.has_unchecked_pairs {
+                        self.check_sqlite(reader)
+                    } else {
+                        Ok(())
+                    }
+                };
+                reader.scan_file(&self.file, finish_check, sink)
+            }
             (_, Reader::Redb(reader)) => match reader.scan_from(tables::KV, "", sink) {
                 Ok(()) | Err(RedbError::Stopped) => Ok(()),
                 Err(error) => Err(self.corrupt(error)),

@@ -204,6 +204,9 @@ fn the_check_finds_in_an_index_what_sqlites_complete_check_finds() {
             .map_err(|error| error.exit());
         let expected = if is_intact { Ok(()) } else { Err(Exit::Data) };
         assert_eq!(exit, expected, "{direction} {rows}");
+        let copied = source.check_before_scan().and_then(|()| scan(&source));
+        let exit = copied.map(drop).map_err(|error| error.exit());
+        assert_eq!(exit, expected, "{direction} {rows}");
         assert_eq!(passes_in_sequence(&path), is_intact, "{direction} {rows}");
     }
 }

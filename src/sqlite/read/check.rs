@@ -67,6 +67,11 @@ impl SqliteReader {
         Ok(Ok(pairs))
     }
 
+    /// Whether the pages are intact, and the rest of the check can be left to a direct scan.
+    pub(crate) fn check_before_direct_scan(&self, file: &File) -> bool {
+        self.direct(file).is_some() && matches!(self.check_structure(ScanRole::default()), Ok(None))
+    }
+
     /// The row sum of the pairs; `None` unless the file is certain to be intact.
     pub(super) fn check_directly(
         &self,

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
     use crate::rows::sink::StopScan;
     use crate::sqlite::SCHEMA;
-    use crate::sqlite::read::SqliteReader;
+    use crate::sqlite::read::{SqliteError, SqliteReader};
     use crate::sqlite::tree_check::first_defect;
 
     type Pairs = Vec<(String, String)>;
@@ -381,7 +381,11 @@ mod tests {
         );
         let (end, first) = collected(|sink| reader.direct(&file).unwrap().run(sink));
         assert_eq!((end, first.len()), (None, 1));
-        let (_, pairs) = collected(|sink| reader.scan_file(&file, sink).unwrap());
+        let (_, pairs) = collected(|sink| {
+            reader
+                .scan_file(&file, || Ok::<_, SqliteError>(()), sink)
+                .unwrap()
+        });
         assert_eq!(pairs, collected(|sink| reader.scan(sink).unwrap()).1);
         assert!(reader.check_integrity(&file, &|| false).unwrap().is_ok());
     }
@@ -396,7 +400,11 @@ mod tests {
         }
         let defect = first_defect(reader.connection(), "integrity_check(1)");
         assert_eq!(defect, Ok(None));
-        let (_, pairs) = collected(|sink| reader.scan_file(&file, sink).unwrap());
+        let (_, pairs) = collected(|sink| {
+            reader
+                .scan_file(&file, || Ok::<_, SqliteError>(()), sink)
+                .unwrap()
+        });
         assert_eq!(pairs, collected(|sink| reader.scan(sink).unwrap()).1);
         for (key, value) in pairs {
             assert_eq!(reader.get(&key).unwrap(), Some(value));

@@ -235,8 +235,14 @@ impl SqliteReader {
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
     }
 
-    /// Like `scan`, and faster. The database is open as `file`.
-    pub(crate) fn scan_file(&self, file: &File, sink: RowSink<'_>) -> Result<(), SqliteError> {
+    /// Like `scan`, and faster. The database is open as `file`. If SQLite has to take over from the direct
+    /// scan, which would have compared the table with its index, `before_sqlite` runs first.
+    pub(crate) fn scan_file<E: From<SqliteError>>(
+        &self,
+        file: &File,
+        before_sqlite: impl FnOnce() -> Result<(), E>,
+        sink: RowSink<'_>,
+    ) -> Result<(), E> {
         let (mut done, mut has_ended) = (0_u64, false);
         let mut counted = |key: &str, value: &str| {
             done += 1;
@@ -253,15 +259,16 @@ impl SqliteReader {
         if has_ended {
             return Ok(());
         }
+        before_sqlite()?;
         let mut position = 0;
-        self.scan(&mut |key, value| {
+        Ok(self.scan(&mut |key, value| {
             position += 1;
             if position > done {
                 sink(key, value)
             } else {
                 Ok(())
             }
-        })
+        })?)
     }
 
     /// Hands every row to `sink` with its row ID, in table order, which is roughly the order of the file.
