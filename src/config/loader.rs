@@ -17,7 +17,8 @@ use super::sources::legacy::LegacyFlags;
 use super::sources::{self, config_file};
 use super::values::MIN_NODE_ID;
 use super::{
-    ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, legacy_unit,
+    ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, id_file,
+    legacy_unit,
 };
 
 /// Where a configuration is loaded from, apart from the environment.
@@ -70,8 +71,22 @@ impl Loader<'_> {
         let command_line =
             ConfigSource::command_line(self.overrides).with_legacy_flags(self.legacy_flags);
 
+        let sets_id =
+            |source: &ConfigSource| source.fragments.iter().any(|it| it.path == "node.id");
+        let from_id_file = match &file {
+            Some((path, _))
+                if ![&from_file, &environment, &command_line]
+                    .into_iter()
+                    .any(sets_id) =>
+            {
+                id_file::read(path)?
+            }
+            _ => ConfigSource::default(),
+        };
+
         let mut given = [
             from_file.fragments,
+            from_id_file.fragments,
             credentials.fragments,
             environment.fragments,
             command_line.fragments,
@@ -103,6 +118,7 @@ impl Loader<'_> {
 
         let problems = [
             from_file.problems,
+            from_id_file.problems,
             credentials.problems,
             environment.problems,
             fallback.problems,

@@ -12,6 +12,7 @@
 //! - `loader` runs these steps.
 //! - `settings` and `values` have the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file, and sets keys there.
+//! - `id_file` has the ID of a member whose configuration is a template.
 //! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
 //! - `cluster_record` says which cluster a node belongs to, and `backup_origins` which node each
 //!   scheduled backup came from.
@@ -29,6 +30,7 @@ mod clients;
 pub(crate) mod cluster_file;
 pub(crate) mod cluster_record;
 mod cross_key_checks;
+pub(crate) mod id_file;
 mod keys;
 pub(crate) mod known_members;
 pub(crate) mod launch;
@@ -209,6 +211,11 @@ impl LoadedConfig {
         self.given.iter().any(|it| it.path == key)
     }
 
+    /// Whether neither a setting nor systemd names the data directory.
+    pub(crate) fn has_default_data_dir(&self) -> bool {
+        self.origin("node.data_dir") == Origin::Default.to_string()
+    }
+
     /// The names of the variables that hold secrets.
     pub(crate) fn secret_variables(&self) -> impl Iterator<Item = &str> {
         let secrets = self.given.iter().filter(|it| it.key.secret);
@@ -300,7 +307,7 @@ impl LoadedConfig {
     /// Whether the file sets any key. The record of a migration does not count.
     pub(crate) fn has_file_values(&self) -> bool {
         let mut given = self.given.iter();
-        given.any(|fragment| matches!(fragment.origin, Origin::File { .. }))
+        given.any(|fragment| self.is_config_file(&fragment.origin))
     }
 
     /// The values in effect that are probably not what was meant: each one's key, and a sentence.

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use clap::Parser;
 
-use super::start_checks::check_legacy_unit;
+use super::start_checks::{check_config, check_legacy_unit};
+use crate::config::settings::Settings;
 use crate::config::{
     self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
 };
@@ -27,13 +28,17 @@ pub struct NodeArguments {
     overrides: Overrides,
     #[command(flatten)]
     legacy_flags: LegacyFlags,
-    /// Print the effective configuration and where each value comes from, and exit
+    /// Print the effective configuration and where each value comes from; fail if it is wrong or
+    /// contradicts the data
     #[arg(long)]
     pub(crate) check_config: bool,
     /// Check the data directory and print what a start would do, or why it would fail; change
     /// nothing
     #[arg(long, conflicts_with = "check_config")]
     pub(super) dry_run: bool,
+    /// The settings with which these arguments have started a node.
+    #[arg(skip)]
+    running: Option<Box<Settings>>,
 }
 
 const EXAMPLES: &str = "\
@@ -56,9 +61,21 @@ Exit status:
   configuration";
 
 impl NodeArguments {
-    /// Loads a configuration that has no problem. `adopted_id` counts if no source gives an id.
+    pub(super) fn of_running_node(&self, settings: &Settings) -> Self {
+        Self {
+            running: Some(Box::new(settings.clone())),
+            ..self.clone()
+        }
+    }
+
+    /// Loads a configuration that has no problem, and that fits the data of the running node.
+    /// `adopted_id` counts if no source gives an id.
     pub(super) fn load(&self, adopted_id: Option<u64>) -> Result<LoadedConfig, ConfigError> {
-        config::without_conflicts(self.load_for_start(&|_| adopted_id)?)
+        let loaded = config::without_conflicts(self.load_for_start(&|_| adopted_id)?)?;
+        if let Some(running) = &self.running {
+            check_config::require_fit_for_restart(running, &loaded)?;
+        }
+        Ok(loaded)
     }
 
     /// Loads the configuration, and returns the conflicts between its values beside it: the caller

@@ -47,7 +47,7 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
         if std::env::var_os("MAINPID").is_some() {
             own_credentials::require_current(&loaded)?;
         }
-        check_config::run(&loaded, certificate_warnings)?;
+        check_config::run(loaded, certificate_warnings)?;
         return Ok(Setup::CheckPassed);
     }
     check_manual_start::ensure_service_data_dir(&loaded)?;
@@ -61,7 +61,8 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
     watchdog.step("log");
     let log = telemetry::init_section(&loaded.settings.log)?;
     reload::warn_of_certificate(&loaded.settings.http, &certificate_warnings);
-    let configuration = Configuration::new(arguments.clone(), loaded, access, log);
+    let arguments = arguments.of_running_node(&loaded.settings);
+    let configuration = Configuration::new(arguments, loaded, access, log);
     let lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
     Ok(Setup::Start(Box::new(lifecycle), inherited_socket))
 }

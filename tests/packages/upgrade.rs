@@ -158,7 +158,7 @@ fn a_running_node_is_not_restarted_where_it_would_find_no_data() {
     host.ok("echo ASPEN_DATA_DIR=/var/lib/aspen/other >>/etc/default/aspen-node");
     let output = host.dpkg("-i /root/next");
     assert!(
-        output.contains("would begin with nothing, since /var/lib/aspen/other holds no data"),
+        output.contains("runs on, with the old program") && output.contains("/var/lib/aspen/other"),
         "{output}"
     );
     assert_eq!(host.starts("aspen-node"), 1);

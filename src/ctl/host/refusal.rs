@@ -260,6 +260,15 @@ pub(in crate::ctl) enum Refusal {
          /usr/share/doc/aspen/docs/operate/security.md"
     )]
     ForeignAuthority,
+    #[error(
+        "the CA in the cluster file is valid from {from} until {until}, and this machine's clock says \
+         {now}. Correct the clock here, or on the machine that has made the file, and make it again there"
+    )]
+    AuthorityNotValid {
+        from: String,
+        until: String,
+        now: String,
+    },
     #[error("no packaged service on this machine is node {0}")]
     NoSuchNode(u64),
     #[error("{reason}. Run aspenctl rotate {command}")]
@@ -445,6 +454,7 @@ impl Refusal {
             | Self::IdInUse(_)
             | Self::LeftBehind(_)
             | Self::ForeignAuthority
+            | Self::AuthorityNotValid { .. }
             | Self::RotationUnfinished { .. }
             | Self::NotRotatable(..)
             | Self::TooManyInitialMembers => Exit::Config,

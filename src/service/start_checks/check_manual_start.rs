@@ -4,9 +4,9 @@
 //! starts the node in a shell, perhaps to see why the service fails, would get an empty node that
 //! listens on the service's address and looks healthy.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::config::{LoadedConfig, Origin};
+use crate::config::LoadedConfig;
 use crate::fs::durable::{self, has_node_data};
 use crate::migration::detect::facts::host_evidence::service_that_uses;
 use crate::service::error::NodeError;
@@ -14,20 +14,18 @@ use crate::service::error::NodeError;
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.
 pub(in crate::service) fn ensure_service_data_dir(loaded: &LoadedConfig) -> Result<(), NodeError> {
-    let service = loaded.file.as_deref().and_then(service_that_uses);
-    let is_explicit = loaded.origin("node.data_dir") != Origin::Default.to_string();
-    let Some((unit, data)) = service else {
+    let Some((unit, data)) = data_dir_of_service(loaded) else {
         return Ok(());
     };
-    let own = &loaded.settings.node.data_dir;
-    if !is_explicit && has_node_data(&data) && !has_node_data(own) {
-        return Err(NodeError::ManualStart {
-            unit,
-            data,
-            own: own.clone(),
-        });
-    }
-    Ok(())
+    let own = loaded.settings.node.data_dir.clone();
+    Err(NodeError::ManualStart { unit, data, own })
+}
+
+/// The service with the same configuration, and its data directory, if only that one has data.
+pub(super) fn data_dir_of_service(loaded: &LoadedConfig) -> Option<(String, PathBuf)> {
+    let (unit, data) = service_that_uses(loaded.file.as_deref()?)?;
+    let is_empty = loaded.has_default_data_dir() && !has_node_data(&loaded.settings.node.data_dir);
+    (is_empty && has_node_data(&data)).then_some((unit, data))
 }
 
 /// The configuration file, unless it names other data than this node's: a trial run on a copy must

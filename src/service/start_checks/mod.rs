@@ -6,7 +6,7 @@
 //! An offline start also makes the dry run before it renames or removes a legacy file.
 //!
 //! - `dry_run` prints the result, and `dry_run_result` returns it.
-//! - `check_config` checks and prints only the configuration.
+//! - `check_config` prints the configuration, and compares it with the data.
 //! - `check_legacy_unit`: the first start in a legacy unit, whose program the package has replaced.
 //! - `check_manual_start`: a manual start that would miss the service's data.
 

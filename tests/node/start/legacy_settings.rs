@@ -16,6 +16,8 @@ const NOTICE: &str = "These legacy settings are ignored: ";
 fn check(flags: &str) -> (Option<i32>, String) {
     let mut node = Command::new(node_program());
     node.env_clear().env("ASPEN_CONFIG", "/dev/null");
+    // A node without data refuses to form a cluster alone if `--peers` names others.
+    node.env("ASPEN_CLUSTER__JOIN", "true");
     let node = node.arg("--check-config").args(flags.split(' '));
     let output = node.output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat());

@@ -157,7 +157,7 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
         assert!(refused(first, &upgrade, 75).contains("node 3 on 10.0.0.3"));
         machines[2].ok("systemctl start ssh; test ! -e /etc/aspen-upgrade");
         assert!(run(first, &upgrade).contains("legacy clients do not work"));
-        run(first, &upgrade);
+        assert!(run(first, &upgrade).contains("nothing to do"));
         assert_eq!(members(&machines[1]), voters([1, 2, 3]));
         // The file names no ports, and the legacy nodes had their own.
         run(first, &format!("aspenctl join cluster.toml {VIA}"));

@@ -5,6 +5,7 @@ use common::rig::Machine;
 use super::clusters::{TOKEN, VIA, members, on_machines, run, voters};
 use super::interruptions::steps_of;
 use super::legacy_node::{self, refused};
+use super::repeated::changes;
 use crate::packages::artifacts::Kind;
 use crate::packages::host::Host;
 
@@ -13,7 +14,7 @@ const CERTIFICATE: &str = "/etc/aspen-api/node.crt";
 const PROCESS: &str = "systemctl show -P MainPID aspen-node";
 
 /// What each of three members answers to `token`.
-fn status_with(machine: &Machine, token: &str) -> String {
+pub(super) fn status_with(machine: &Machine, token: &str) -> String {
     let fetch = format!("{CURL} -H 'Authorization: Bearer {token}' https://10.0.0.$n:8080/api/kv");
     machine.ok(&format!("for n in 1 2 3; do {fetch}; done | xargs"))
 }
@@ -66,6 +67,10 @@ fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
             "aspenctl cluster-file cluster.toml 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3",
         );
         run(first, &format!("aspenctl join cluster.toml {VIA}"));
+        assert!(!changes(
+            first,
+            &format!("aspenctl join /root/cluster.toml {VIA}")
+        ));
         let processes = || Vec::from_iter(machines.iter().map(|machine| machine.ok(PROCESS)));
         let former_processes = processes();
         let old = first.ok(&format!("cat {TOKEN}"));
@@ -322,13 +327,15 @@ fn assert_renewal_reaches_the_node(machine: &Machine) {
 }
 
 fn assert_an_interrupted_via_stops_waiting(machine: &Machine) {
+    // Only a command that has work to do needs the lock.
+    machine.ok("mv /etc/aspen-api/ca.crt /root");
     machine.ok("systemd-run -q --unit holder flock /run/aspenctl.lock sleep infinity");
     machine.wait_until("! flock -n /run/aspenctl.lock true");
     machine.ok(&format!("systemd-run -q --unit via -p KillSignal=SIGINT -p StandardError=file:/root/via aspenctl join /root/cluster.toml {VIA}"));
     machine.wait_until("grep 'db1: Waiting for another aspenctl' /root/via");
     machine.ok("systemctl stop via");
     machine.wait_until("! grep -qsx aspenctl /proc/[0-9]*/comm");
-    machine.ok("systemctl stop holder");
+    machine.ok("systemctl stop holder; mv /root/ca.crt /etc/aspen-api");
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod packages;
 mod refusals;
 mod released;
 mod repair;
+mod repeated;
 mod replaced_package;
 mod shapes;
 mod states;

@@ -80,6 +80,7 @@ fn change_members(machines: &[Machine]) {
     run(first, &format!("aspenctl join grown.toml {VIA}"));
     let certificate = || fourth.ok("cat /etc/aspen-api/node.crt");
     let former = certificate();
+    fourth.ok("rm /etc/aspen-api/node.key");
     assert!(run(first, &format!("aspenctl join cluster.toml {VIA}")).contains("lacks node 4"));
     assert_ne!(certificate(), former);
 

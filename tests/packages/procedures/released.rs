@@ -154,7 +154,7 @@ fn cluster_of_release_carries_on(release: &str, state: &str, commands: &[&str]) 
             if *command == "join" {
                 run(
                     first,
-                    "systemctl is-active aspen-renew.timer; aspenctl renew | grep renewed",
+                    "systemctl is-active aspen-renew.timer; rm /etc/aspen-api/node.key; aspenctl renew | grep renewed",
                 );
             }
             if *command == "rollback" {

@@ -162,6 +162,14 @@ impl ClusterAccess {
         })
     }
 
+    /// Whether the cluster has a leader, and a member at the address of each line.
+    pub(crate) fn has_stored_addresses(&self) -> bool {
+        self.members_now().is_ok_and(|now| {
+            let mut lines = self.file.members.values();
+            lines.all(|line| now.members.iter().any(|it| it.address == line.peer))
+        })
+    }
+
     pub(crate) fn store_addresses(&self) -> Result<(), CtlError> {
         let mut lines = self.file.members.iter();
         lines.try_for_each(|(id, line)| self.add(*id, &line.peer, None))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use time::{Duration, OffsetDateTime};
 use x509_cert::Certificate;
-use x509_cert::der::Decode as _;
+use x509_cert::der::{DateTime, Decode as _};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
@@ -25,6 +25,7 @@ use super::history::{Subject, fingerprint};
 use super::{host_addresses, resolve};
 use crate::config::cluster_file::ApiAuthority;
 use crate::ctl::host::read_text;
+use crate::ctl::host::refusal::Refusal;
 
 /// Every application would need the new one, so it outlasts the cluster.
 const CA_LIFETIME: Duration = Duration::days(100 * 365);
@@ -45,6 +46,7 @@ pub(in crate::ctl::host) struct GeneratedCertificate {
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
     serial_number: Vec<u8>,
+    public_key: Vec<u8>,
 }
 
 /// A certificate does not show which of its names are a cluster file's. So its serial number has this
@@ -125,7 +127,42 @@ pub(in crate::ctl::host) fn examine_der(der: &[u8]) -> FoundCertificate {
         not_before: content.validity().not_before.to_system_time(),
         not_after: content.validity().not_after.to_system_time(),
         serial_number: content.serial_number().as_bytes().to_vec(),
+        public_key: content
+            .subject_public_key_info()
+            .subject_public_key
+            .raw_bytes()
+            .to_vec(),
     })
+}
+
+/// The generated certificate in `path`, unless it is due, is from another CA, or lacks its key.
+pub(in crate::ctl::host) fn usable(
+    (path, key_file): &(PathBuf, PathBuf),
+    ca: &ApiAuthority,
+) -> Option<GeneratedCertificate> {
+    let FoundCertificate::Generated(present) = examine(path) else {
+        return None;
+    };
+    let is_usable = !present.is_due(SystemTime::now())
+        && read_text(path)?.ends_with(&authority_pem(ca))
+        && read_key(key_file)?.public_key_raw() == present.public_key;
+    is_usable.then_some(present)
+}
+
+pub(in crate::ctl::host) fn require_valid(
+    ca: &ApiAuthority,
+    now: SystemTime,
+) -> Result<(), Refusal> {
+    let parsed = Certificate::from_der(&ca.certificate).map_err(|_| Refusal::ForeignAuthority)?;
+    let validity = parsed.tbs_certificate().validity();
+    let [from, until] = [validity.not_before, validity.not_after].map(|it| it.to_system_time());
+    if (from..=until).contains(&now) {
+        return Ok(());
+    }
+    let [from, until, now] = [from, until, now].map(|time| {
+        DateTime::from_system_time(time).map_or_else(|_| format!("{time:?}"), |it| it.to_string())
+    });
+    Err(Refusal::AuthorityNotValid { from, until, now })
 }
 
 /// The names by which clients may reach this machine, which the cluster knows as `hosts`.
@@ -268,7 +305,7 @@ pub(in crate::ctl::host) fn pem(label: &str, der: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
     use super::*;
 
     #[test]
@@ -292,6 +329,32 @@ mod tests {
         assert_eq!(verdicts(&found), [true, false, false, false]);
         found.serial_number.truncate(SERIAL_PART_BYTES);
         assert_eq!(verdicts(&found), [true, false, false, true]);
+    }
+
+    #[test]
+    fn a_ca_is_refused_before_and_after_its_lifetime() {
+        let ca = new_authority().unwrap();
+        let now = SystemTime::now();
+        assert!(require_valid(&ca, now).is_ok());
+        for time in [now - BACKDATED_BY * 2, now + CA_LIFETIME * 2] {
+            let refusal = require_valid(&ca, time);
+            assert!(matches!(refusal, Err(Refusal::AuthorityNotValid { .. })));
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_usable_only_with_its_own_key_and_ca() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = (dir.path().join("node.crt"), dir.path().join("node.key"));
+        let [ca, other_ca] = [(); 2].map(|()| new_authority().unwrap());
+        let [own, other] =
+            [(); 2].map(|()| issue(&ca, names_for([], &[]), &[], Path::new("")).unwrap());
+        std::fs::write(&files.0, own.chain).unwrap();
+        assert!(usable(&files, &ca).is_none());
+        std::fs::write(&files.1, other.key).unwrap();
+        assert!(usable(&files, &ca).is_none());
+        std::fs::write(&files.1, own.key).unwrap();
+        assert!(usable(&files, &ca).is_some() && usable(&files, &other_ca).is_none());
     }
 
     #[test]

@@ -91,14 +91,24 @@ impl Credential {
         }
     }
 
-    pub(crate) fn of_settings(self, settings: &Settings) -> Option<CredentialPair> {
+    fn values_in(self, settings: &Settings) -> [Option<&Secret>; 2] {
         let Settings { http, cluster, .. } = settings;
-        let (current, second) = match self {
-            Self::Token => (&http.token, &http.second_token),
-            Self::AdminToken => (&http.admin_token, &http.second_admin_token),
-            Self::Secret => (&cluster.secret, &cluster.second_secret),
+        let values = match self {
+            Self::Token => [&http.token, &http.second_token],
+            Self::AdminToken => [&http.admin_token, &http.second_admin_token],
+            Self::Secret => [&cluster.secret, &cluster.second_secret],
         };
-        Some(CredentialPair::new(current.as_ref()?, second.as_ref()))
+        values.map(Option::as_ref)
+    }
+
+    pub(crate) fn of_settings(self, settings: &Settings) -> Option<CredentialPair> {
+        let [current, second] = self.values_in(settings);
+        Some(CredentialPair::new(current?, second))
+    }
+
+    /// Also if it is the same as the current value.
+    pub(crate) fn has_second_in(self, settings: &Settings) -> bool {
+        self.values_in(settings)[1].is_some()
     }
 
     pub(crate) fn set_in_settings(self, settings: &mut Settings, pair: Option<CredentialPair>) {

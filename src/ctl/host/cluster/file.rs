@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use clap::Args;
 use clap::builder::TypedValueParser as _;
@@ -107,6 +108,16 @@ pub(in crate::ctl::host) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
     Ok(file)
 }
 
+/// Like [`read`], for a file that members are to get. No client would accept their certificates while the
+/// CA is not valid.
+pub(in crate::ctl::host) fn read_to_apply(path: &Path) -> Result<ClusterFile, CtlError> {
+    let file = read(path)?;
+    if let Some(ca) = &file.ca {
+        certificates::require_valid(ca, SystemTime::now())?;
+    }
+    Ok(file)
+}
+
 /// A member's copy of its cluster file, if it has one. Its values may be out of date.
 pub(in crate::ctl::host) fn copy_of(service: &PackagedService) -> Option<ClusterFile> {
     read(&service.cluster_file()).ok()
@@ -183,7 +194,7 @@ pub(crate) fn run(options: &ClusterFileOptions, json: bool) -> Result<bool, CtlE
     if json {
         let status = if is_there { "nothing_to_do" } else { "done" };
         output::json(
-            &json!({"status": status, "members": peers, "tls": file.ca.is_some(), "token": file.token.is_some()}),
+            &json!({"status": status, "changed": !is_there, "members": peers, "tls": file.ca.is_some(), "token": file.token.is_some()}),
         )?;
         return Ok(true);
     }

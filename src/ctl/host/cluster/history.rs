@@ -278,7 +278,7 @@ impl MemberHistory {
                 .any(|(subject, value)| subject.is_credential() && self.has_had(*subject, value))
     }
 
-    fn has_had(&self, subject: Subject, value: &str) -> bool {
+    pub(crate) fn has_had(&self, subject: Subject, value: &str) -> bool {
         self.fingerprints.contains(&fingerprint(subject, value))
     }
 

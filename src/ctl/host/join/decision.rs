@@ -33,6 +33,8 @@ pub(super) struct JoinDecision {
     /// Its copy until `changes` are applied.
     pub(super) interim_file: ClusterFile,
     pub(super) changes: Vec<Change>,
+    /// The rotations of tokens on which the file and the node differ.
+    pub(super) rotations: Vec<(Credential, Rotation)>,
     /// The members whose new addresses it needs in its configuration, in order to reach a quorum.
     pub(super) overridden: Vec<u64>,
     /// The other differences between the operator's file and the cluster.
@@ -41,6 +43,8 @@ pub(super) struct JoinDecision {
     pub(super) unlisted: Vec<u64>,
     /// Whether the cluster has stored another address for it.
     pub(super) moves: bool,
+    /// Whether its node takes part in the cluster already, at the address of its line.
+    pub(super) is_in_place: bool,
     /// Whether its line has the id of a member that works on another machine.
     pub(super) is_line_taken: bool,
     /// The peer addresses of the other nodes that serve another cluster.
@@ -64,6 +68,16 @@ pub(super) enum JoinAction {
     Found,
     /// It starts empty, and waits to be added.
     Join,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rotation {
+    /// The file has a second token, which the node lacks.
+    Begins,
+    /// The node has a second token, which the file lacks.
+    Continues,
+    /// The file's token is the node's second one.
+    Ends,
 }
 
 impl JoinDecision {
@@ -202,10 +216,12 @@ impl JoinFacts {
             interim_file: file.clone(),
             file,
             changes: Vec::new(),
+            rotations: Vec::new(),
             overridden: Vec::new(),
             differences: self.corrections.lines(),
             unlisted: self.corrections.unlisted.keys().copied().collect(),
             moves: false,
+            is_in_place: false,
             is_line_taken: action == JoinAction::Join && cluster.elsewhere.contains(&self.line),
             left_behind: cluster.left_behind,
             cluster_lines: None,
@@ -265,28 +281,10 @@ impl JoinFacts {
 
     fn keep(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
         let mut file = self.file.clone();
-        // Only `rotate` begins and ends a rotation.
-        file.second_token = None;
-        file.second_admin_token = None;
-        for (credential, pair) in &self.rotating {
-            if credential
-                .of_file(&file)
-                .is_some_and(|listed| listed.current != pair.current)
-            {
-                let finish = if *credential == Credential::Secret {
-                    ""
-                } else {
-                    " --finish"
-                };
-                return Err(Refusal::RotationUnfinished {
-                    reason: format!(
-                        "the file has another {} than this node, where a rotation is under way",
-                        credential.key()
-                    ),
-                    command: format!("{}{finish} first", credential.name()),
-                });
-            }
-            credential.set_in_file(&mut file, pair.clone());
+        let mut rotations = Vec::new();
+        for credential in Credential::ALL {
+            let rotation = self.apply_rotation(credential, &mut file)?;
+            rotations.extend(rotation.map(|it| (credential, it)));
         }
         let mut changes = self.history_with_stored_addresses().changes_in(&file)?;
         let moves = self.moves_without_leader(&changes)?;
@@ -304,7 +302,15 @@ impl JoinFacts {
                     .peers
                     .get(&self.configured_id)
                     .is_some_and(|address| address != self.peer());
+        decision.is_in_place = !decision.moves
+            && self.own.node != NodeState::Down
+            && self
+                .own
+                .peers
+                .get(&self.configured_id)
+                .is_some_and(|it| it == self.peer());
         decision.changes = changes;
+        decision.rotations = rotations;
         decision.overridden = overridden;
         if request.caller == Caller::ViaBeforeOthers {
             // The move is complete only when the cluster has stored the address.
@@ -323,6 +329,55 @@ impl JoinFacts {
             decision.warnings.push(warning.to_owned());
         }
         Ok(decision)
+    }
+
+    /// Gives `file` the values of `credential` that the node is to have. A file without the node's second
+    /// value leaves that in force, because clients may use it already.
+    fn apply_rotation(
+        &self,
+        credential: Credential,
+        file: &mut ClusterFile,
+    ) -> Result<Option<Rotation>, Refusal> {
+        let subject = credential.subject();
+        let listed = credential.of_file(file);
+        let Some((_, own)) = self.rotating.iter().find(|(it, _)| *it == credential) else {
+            return match listed.and_then(|pair| pair.second) {
+                Some(revoked) if self.history.has_had(subject, revoked.reveal()) => {
+                    Err(Refusal::OutdatedFile(vec![subject.to_string()]))
+                }
+                new => Ok(new.map(|_| Rotation::Begins)),
+            };
+        };
+        let is_secret = credential == Credential::Secret;
+        match listed {
+            Some(listed)
+                if !is_secret
+                    && own.second.as_ref() == Some(&listed.current)
+                    && listed.second.is_none() =>
+            {
+                // Whoever knows the second token has a newer file than the node, whatever its history.
+                file.history
+                    .insert(history::fingerprint(subject, own.current.reveal()));
+                Ok(Some(Rotation::Ends))
+            }
+            Some(listed)
+                if listed.current != own.current || listed.second.is_some() && listed != *own =>
+            {
+                let finish = if is_secret { "" } else { " --finish" };
+                Err(Refusal::RotationUnfinished {
+                    reason: format!(
+                        "the file has another {} than this node, where a rotation is under way",
+                        credential.key()
+                    ),
+                    command: format!("{}{finish} first", credential.name()),
+                })
+            }
+            _ => {
+                let is_listed = credential.of_file(file).as_ref() == Some(own);
+                credential.set_in_file(file, own.clone());
+                Ok((!is_listed).then_some(Rotation::Continues))
+            }
+        }
     }
 
     /// The moves of members that the configuration does not list, if there is no leader to store them.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::probe::{self, ProbeResults};
+use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::known_members::KnownMembers;
 use crate::config::settings::Settings;
@@ -112,11 +113,18 @@ impl JoinFacts {
         let own = OwnData::read(service, service.status().as_ref());
         let settings = service.loaded.as_ref().map(|it| &it.settings);
         let mut configured_id = settings.map_or(line, |it| it.node.id);
-        let is_joining = settings.is_some_and(|it| it.cluster.join);
+        let mut is_joining = settings.is_some_and(|it| it.cluster.join);
         // The disk may have moved to a machine with the default configuration. But an interrupted `join`
         // has configured the new ID beside the former data.
         if own.exists && !is_joining {
             configured_id = own.node_id.unwrap_or(configured_id);
+            // A template has taken the place of the configuration in which a replacement was recorded.
+            is_joining = service
+                .loaded
+                .as_ref()
+                .is_some_and(LoadedConfig::uses_id_file)
+                && configured_id != line
+                && own.peers.get(&configured_id) == Some(&file.members[&line].peer);
         }
         // A node that was started alone by mistake is node 1 of a cluster that does not count.
         let counts = service.is_up && (configured_id == line || is_joining);

@@ -86,7 +86,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     if let Some(template) = &options.via {
         return remote::run_on_all(
             template,
-            file::read(&options.file)?,
+            file::read_to_apply(&options.file)?,
             options.replace,
             intended,
             consent,
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     }
     let _lock = take_host(consent)?;
     service::owner()?;
-    let mut file = file::read(&options.file)?;
+    let mut file = file::read_to_apply(&options.file)?;
     let line = own_line(&file, options.id)?;
     let host = HostFacts::read(None)?;
     let own = choose_service(&file, line, &host)?;
@@ -121,7 +121,10 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     }
     let mut config = config::read(line, &own, &decision)?;
     config.needs_restart |= begins_cluster;
-    let plan = plan::plan(&own, line, &decision, config);
+    let mut plan = plan::plan(&own, line, &decision, config);
+    if plan.steps.is_empty() && !decision.left_behind.is_empty() && !output::is_report() {
+        plan.warnings.push(summary(&own, &decision).text());
+    }
     // On a full disk, neither the new node nor the one of an undo would start.
     if plan
         .steps

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::config::MemberConfig;
-use super::decision::{JoinAction, JoinDecision};
+use super::decision::{JoinAction, JoinDecision, Rotation};
 use crate::ctl::host::cluster::access::ClusterAccess;
 use crate::ctl::host::cluster::history::Subject;
 use crate::ctl::host::plan::{FactSheet, Plan, figures};
@@ -43,6 +43,20 @@ pub(super) fn plan(
     let unit = own.service.unit();
     let peer = &decision.file.members[&line].peer;
     let mut plan = describe(own, peer, decision, &config);
+    if decision.is_in_place && config.is_in_force && !own.is_guarded {
+        if config.has_current_copy {
+            return plan.without_steps(&format!(
+                "{unit} keeps its data, and has the settings of the file already"
+            ));
+        }
+        plan.spares_nodes = true;
+        plan.add(FileStep::write_private(
+            own.service.cluster_file(),
+            decision.file.to_text(),
+            "Update the member's cluster file",
+        ));
+        return plan;
+    }
     let unfinished_file = own.service.unfinished_join_file();
     if let Some(joins) = &decision.joins {
         let purpose = format!("Note that this machine becomes node {}", joins.id);
@@ -189,6 +203,16 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
     figures::add_clients(&mut found, &config.settings, false);
     let mut differences = decision.differences.clone();
     differences.extend(decision.changes.iter().map(ToString::to_string));
+    for (credential, rotation) in &decision.rotations {
+        let key = credential.second_key();
+        match rotation {
+            Rotation::Begins => differences.push(format!("the node gets the file's {key}")),
+            Rotation::Continues => differences.push(format!(
+                "the file lacks the node's {key}, which stays valid"
+            )),
+            Rotation::Ends => {}
+        }
+    }
     if config.has_own_certificate {
         differences.push("the API has a certificate of your own, which stays".to_owned());
     }
@@ -203,7 +227,18 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
         .iter()
         .filter(|change| change.from.is_some())
     {
-        warnings.extend(consequence_of(change.subject));
+        let subject = change.subject;
+        if decision
+            .rotations
+            .iter()
+            .any(|(it, rotation)| it.subject() == subject && *rotation == Rotation::Ends)
+        {
+            warnings.push(format!(
+                "Clients that still use the old {subject} will get 401."
+            ));
+        } else {
+            warnings.extend(consequence_of(subject));
+        }
     }
     Plan {
         found,

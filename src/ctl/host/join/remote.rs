@@ -12,7 +12,7 @@ use crate::ctl::host::cluster::is_local;
 use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
 use crate::ctl::host::cluster::survey::ClusterSurvey;
 use crate::ctl::host::plan::Plan;
-use crate::ctl::host::plan::reports::{self, members_with, plan_of, remote_step};
+use crate::ctl::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::steps::ClusterStep;
 
@@ -67,6 +67,9 @@ pub(super) fn run_on_all(
         plan.add(ClusterStep::CompareData(ClusterAccess::to_all(&file)));
         headline = reports::SAME_DATA;
     }
+    if !reports.values().any(has_steps) {
+        plan = plan.without_steps("all members have the settings of the file");
+    }
     plan.carry_out(consent, json, || reports::summary(headline, &file))
 }
 
@@ -110,7 +113,7 @@ pub(super) fn plan(
     let mut plan = plan_of(remotes, reports, "join");
     let with_action = |action| members_with(reports, |report| report.found.action == action);
     let step = |ids, what| remote_step(remotes, ids, arguments, what);
-    let apply = "Apply the file and renew the certificate";
+    let apply = "Apply the file";
     // The leader may dial a member's old address until its own turn, so a member that moves waits for
     // nobody at first.
     let has_others = with_action(JoinAction::Keep).len() > 1;

@@ -9,6 +9,7 @@ use super::facts::{JoinFacts, JoinRequest, NodeState, OwnData};
 use super::probe::{ProbeResults, Problem};
 use crate::config::known_members::KnownMembers;
 use crate::config::values::Secret;
+use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::host::cluster::history::{self, MemberHistory, Subject};
 use crate::ctl::host::cluster::survey::{Corrections, RunningCluster};
 use crate::ctl::host::plan::Plan;
@@ -283,6 +284,37 @@ fn a_change_is_applied_only_if_it_is_known_to_be_deliberate() {
 }
 
 #[test]
+fn a_file_begins_and_ends_a_rotation_but_brings_no_revoked_token_back() {
+    let pair = |text: &str| {
+        let values = Vec::from_iter(text.split(' ').map(Secret::new));
+        CredentialPair::new(&values[0], values.get(1))
+    };
+    for (own, listed, expected) in [
+        ("old", "old new", Some("old new")),
+        ("old new", "old new", Some("old new")),
+        ("old new", "old", Some("old new")),
+        ("old new", "new", Some("new")),
+        ("old", "old revoked", None),
+        ("old new", "old other", None),
+        ("old new", "other", None),
+        ("old new", "new old", None),
+    ] {
+        let mut facts = facts(Disk::Working, ALL);
+        let history = &mut facts.history;
+        history.in_force.insert(Subject::Token, "old".to_owned());
+        let had = ["old", "revoked"].map(|it| history::fingerprint(Subject::Token, it));
+        history.fingerprints.extend(had);
+        if pair(own).second.is_some() {
+            facts.rotating.push((Credential::Token, pair(own)));
+        }
+        Credential::Token.set_in_file(&mut facts.file, pair(listed));
+        let decision = facts.decide(JoinRequest::default()).ok();
+        let applied = decision.and_then(|it| Credential::Token.of_file(&it.file));
+        assert_eq!(applied, expected.map(pair), "{own}, {listed}");
+    }
+}
+
+#[test]
 fn without_a_leader_a_replaced_member_moves_only_by_a_line_with_its_present_id() {
     // Node 4 has replaced node 1, which the configuration still lists.
     let with_moved = |id, is_export| {
@@ -309,6 +341,8 @@ fn plan(disk: Disk, may_replace: bool, needs_restart: bool) -> Plan {
     let config = MemberConfig {
         settings: samples::config("").settings,
         needs_restart,
+        is_in_force: false,
+        has_current_copy: false,
         warning: None,
         has_own_certificate: false,
         steps: vec![FileStep::write("/config".into(), String::new(), "Write")],

@@ -63,6 +63,7 @@ impl Plan {
         if !json {
             output::line(&self.text())?;
         }
+        report["changed"] = (!self.steps.is_empty() && !consent.dry_run).into();
         if self.steps.is_empty() {
             report["status"] = "nothing_to_do".into();
         } else if consent.dry_run {

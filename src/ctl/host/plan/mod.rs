@@ -98,10 +98,15 @@ pub(super) struct OnFailure {
 
 impl Plan {
     pub(super) fn nothing_to_do(reason: &str) -> Self {
-        Self {
-            found: FactSheet::new(format!("There is nothing to do: {reason}.")),
-            ..Self::default()
-        }
+        Self::default().without_steps(reason)
+    }
+
+    /// Keeps the facts and the warnings of a plan whose work is done.
+    pub(super) fn without_steps(mut self, reason: &str) -> Self {
+        self.found.headline = format!("There is nothing to do: {reason}.");
+        self.steps.clear();
+        self.on_failure = None;
+        self
     }
 
     pub(super) fn add(&mut self, step: impl Into<Step>) {

@@ -27,7 +27,7 @@ use crate::ctl::error::CtlError;
 /// Options of `aspenctl renew`.
 #[derive(Args, Debug)]
 pub(crate) struct RenewOptions {
-    /// Renew only a certificate that is in the last third of its life, or lacks an address of this machine
+    /// Leave a certificate that only lacks its key, or has addresses that the machine no longer has
     #[arg(long)]
     if_due: bool,
     /// Print the plan, and change nothing
@@ -62,8 +62,14 @@ fn read_and_plan(only_if_due: bool) -> Result<Plan, CtlError> {
             FoundCertificate::Generated(present) => {
                 let copy = file::read(&service.cluster_file())?;
                 let names = wanted_names(&present, &copy);
+                let is_due = if only_if_due {
+                    present.is_due(SystemTime::now()) || !names.is_subset(&present.names)
+                } else {
+                    let usable = |ca| certificates::usable(&service.certificate_files(), ca);
+                    names != present.names || copy.ca.as_ref().and_then(usable).is_none()
+                };
                 Finding::Generated {
-                    is_due: present.is_due(SystemTime::now()) || !names.is_subset(&present.names),
+                    is_due,
                     is_loaded: !serves_other_certificate(&service),
                     successor: certificate_files(&copy, names, &service)?.into(),
                 }
@@ -71,7 +77,7 @@ fn read_and_plan(only_if_due: bool) -> Result<Plan, CtlError> {
         };
         findings.push((service, finding));
     }
-    Ok(plan::plan(findings, only_if_due))
+    Ok(plan::plan(findings))
 }
 
 /// The host names stay. Of the former addresses, only those stay that the file names, or to which a name

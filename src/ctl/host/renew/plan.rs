@@ -18,7 +18,7 @@ pub(super) enum Finding {
     },
 }
 
-pub(super) fn plan(findings: Vec<(PackagedService, Finding)>, only_if_due: bool) -> Plan {
+pub(super) fn plan(findings: Vec<(PackagedService, Finding)>) -> Plan {
     if findings.is_empty() {
         return Plan::nothing_to_do("aspenctl has generated no certificate on this machine");
     }
@@ -34,10 +34,10 @@ pub(super) fn plan(findings: Vec<(PackagedService, Finding)>, only_if_due: bool)
         let text = match finding {
             Finding::OfOperator => "is your own, and stays",
             Finding::Generated {
-                is_due,
+                is_due: true,
                 successor: files,
                 ..
-            } if is_due || !only_if_due => {
+            } => {
                 let purpose = format!(
                     "Issue a certificate for the API in {}",
                     service.cluster_dir().display()
@@ -60,6 +60,9 @@ pub(super) fn plan(findings: Vec<(PackagedService, Finding)>, only_if_due: bool)
             json!({"certificates": found}),
         );
     }
+    if plan.steps.is_empty() {
+        return plan.without_steps("no certificate needs a renewal");
+    }
     plan
 }
 
@@ -75,14 +78,13 @@ mod tests {
             is_loaded,
             successor: Vec::new(),
         };
-        for (finding, only_if_due, expected) in [
-            (Finding::OfOperator, false, ""),
-            (generated(false, true), true, ""),
-            (generated(false, true), false, "Install ReloadCertificate"),
-            (generated(true, true), true, "Install ReloadCertificate"),
-            (generated(false, false), true, "ReloadCertificate"),
+        for (finding, expected) in [
+            (Finding::OfOperator, ""),
+            (generated(false, true), ""),
+            (generated(true, true), "Install ReloadCertificate"),
+            (generated(false, false), "ReloadCertificate"),
         ] {
-            let plan = plan(vec![(PackagedService::default(), finding)], only_if_due);
+            let plan = plan(vec![(PackagedService::default(), finding)]);
             assert_eq!(names(&plan.steps).join(" "), expected);
         }
     }

@@ -74,9 +74,15 @@ impl MemberSetup {
                 settings.push(NewSetting::path("http.tls_key", &key));
                 settings.push(NewSetting::path("http.tls_certificate", &certificate));
                 let http = http_of(file, id);
-                let names = certificates::names_for([host_of(peer), host_of(&http)], &file.names);
-                files.extend(certificate_files(file, names, service)?);
-                purpose = format!("Issue a certificate for the API in {}", dir.display());
+                let hosts = [host_of(peer), host_of(&http)];
+                let names = certificates::names_for(hosts, &file.names);
+                let is_current = certificates::usable(&(certificate, key), ca).is_some_and(|it| {
+                    names.is_subset(&it.names) && it.is_issued_with(&file.names, hosts)
+                });
+                if !is_current {
+                    files.extend(certificate_files(file, names, service)?);
+                    purpose = format!("Issue a certificate for the API in {}", dir.display());
+                }
             }
             steps.push(FileStep::Install { files, purpose });
         }
@@ -89,7 +95,9 @@ impl MemberSetup {
             }
             (Some(_), Some(_)) => None,
         };
-        settings.push(NewSetting::boolean("http.insecure", warning.is_some()));
+        if present.is_none_or(|it| it.http.insecure != warning.is_some()) {
+            settings.push(NewSetting::boolean("http.insecure", warning.is_some()));
+        }
         Ok(Self {
             settings,
             variables,

@@ -223,6 +223,11 @@ impl InstalledFile {
         }
     }
 
+    pub(crate) fn is_installed(&self) -> bool {
+        read_text(&self.path)
+            .is_some_and(|it| it.as_bytes().trim_ascii() == self.content.trim_ascii())
+    }
+
     /// The file to which `path` leads.
     fn read(path: &Path) -> Result<Self, CtlError> {
         let read_error = CtlError::file("read", path);
@@ -248,10 +253,10 @@ fn write(file: &InstalledFile) -> Result<(), CtlError> {
 }
 
 fn install(file: &InstalledFile) -> Result<(), CtlError> {
+    if file.is_installed() {
+        return Ok(());
+    }
     if let Some(former) = read_text(&file.path) {
-        if former.as_bytes().trim_ascii() == file.content.trim_ascii() {
-            return Ok(());
-        }
         // A generated certificate can be made again, and may be renewed every day.
         if !matches!(
             certificates::examine(&file.path),

@@ -108,14 +108,20 @@ impl ExpectedCredentials {
         }
     }
 
-    fn check(&self) -> Result<(), CtlError> {
+    pub(in crate::ctl::host) fn check(&self) -> Result<(), CtlError> {
         // This client takes only the certificate that is in the node's file now.
         let client = Client::of_node(&self.settings)?;
-        status_of(&client, &client.endpoints()[0])?;
+        let status = status_of(&client, &client.endpoints()[0])?;
         for credential in Credential::ALL {
             let Some(wanted) = credential.of_settings(&self.settings) else {
                 continue;
             };
+            let second_key = credential.second_key();
+            // The value of a second token whose file is gone cannot be tried.
+            let mut in_force = status.token_settings.iter().flatten();
+            if !credential.has_second_in(&self.settings) && in_force.any(|key| key == second_key) {
+                return Err(CtlError::Transient(format!("it still has an {second_key}")));
+            }
             let former = self
                 .former
                 .as_ref()

@@ -137,7 +137,13 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
 
 fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
-    let cluster = options.cluster.as_deref().map(file::read).transpose()?;
+    // An undo keeps the member's own CA, and must not fail for a wrong clock.
+    let read = if options.keep_credentials {
+        file::read
+    } else {
+        file::read_to_apply
+    };
+    let cluster = options.cluster.as_deref().map(read).transpose()?;
     if let (Some(template), Some(file)) = (&options.via, cluster.clone()) {
         return remote::run_on_all(template, file, options.live, consent, json);
     }

@@ -27,12 +27,15 @@ pub(super) fn run_on_all(
         .dry_run(arguments)
         .map_err(with_advice_for_lost_members)?;
     reports::take_ports(&mut file, |id| reports[&id].found.port);
-    let plan = plan(
+    let mut plan = plan(
         &RemoteHosts::of_file(template, &file),
         &file,
         &reports,
         arguments,
     )?;
+    if !reports.values().any(has_steps) && ClusterAccess::to_all(&file).has_stored_addresses() {
+        plan = plan.without_steps("all members are upgraded");
+    }
     plan.carry_out(consent, json, || {
         reports::summary(reports::SAME_DATA, &file)
     })

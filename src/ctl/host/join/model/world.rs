@@ -408,6 +408,8 @@ impl World {
         let config = MemberConfig {
             settings: own.loaded.as_ref().unwrap().settings.clone(),
             needs_restart: self.machines[machine].id != Some(decision.id),
+            is_in_force: false,
+            has_current_copy: false,
             warning: None,
             has_own_certificate: false,
             steps: vec![
