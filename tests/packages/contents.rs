@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 57] = [
+const COMMON: [&str; 58] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspenctl",
@@ -79,6 +79,7 @@ const COMMON: [&str; 57] = [
     "/usr/share/doc/aspen/docs/reference/metrics.md",
     "/usr/share/doc/aspen/examples/python/app.py",
     "/usr/share/doc/aspen/packaging/examples/Caddyfile",
+    "/usr/share/doc/aspen/packaging/examples/ansible/roles/aspen/tasks/main.yml",
     "/usr/share/doc/aspen/packaging/examples/compose.yaml",
     "/usr/share/doc/aspen/packaging/examples/haproxy.cfg",
     "/usr/share/doc/aspen/packaging/examples/nginx.conf",

@@ -65,7 +65,7 @@ need() {
 # ASPEN_TEST_SUITE names. `made` comes last and
 # names what it was made from, so that half a root, or another one, is not used.
 root() (
-  local suite=bookworm packages=systemd,systemd-sysv,dbus,curl,sqlite3,procps,logrotate,needrestart,rpm,dnf,openssl,openssh-server made new
+  local suite=bookworm packages=systemd,systemd-sysv,dbus,curl,sqlite3,procps,logrotate,needrestart,rpm,dnf,openssl,openssh-server,python3-apt made new
   # shellcheck disable=SC1091
   [ "$(. /etc/os-release; echo "$ID")" != debian ] || suite=$(. /etc/os-release; echo "$VERSION_CODENAME")
   suite=${ASPEN_TEST_SUITE:-$suite}

@@ -1,5 +1,6 @@
 //! The commands of `aspenctl` that change a machine.
 
+mod ansible;
 mod both_ways;
 mod changed_cluster;
 mod cluster_interruptions;
