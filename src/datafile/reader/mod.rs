@@ -64,7 +64,7 @@ use crate::sqlite::read::SqliteReader;
 #[derive(Debug)]
 enum Reader {
     Redb(RedbReader),
-    Sqlite(SqliteReader),
+    Sqlite(Box<SqliteReader>),
 }
 
 /// A source that is held under a shared lock and not opened yet.
@@ -163,7 +163,7 @@ impl LockedSource {
     /// When the file cannot be read, is corrupt or is not one of Aspen's, or a stop was requested.
     pub(crate) fn open(self) -> Result<Source, SourceError> {
         let opened = match self.trees() {
-            None => SqliteReader::open(&self.path).map(Reader::Sqlite)?,
+            None => Reader::Sqlite(Box::new(SqliteReader::open(&self.path)?)),
             Some(trees) => {
                 let failed = |error| unless_stopped(&self.stop, trees.explain(error));
                 trees.require_newest_commit().map_err(failed)?;
