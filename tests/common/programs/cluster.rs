@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::client::{send_request, until};
+use crate::client::{eventually, send_request, until};
 use crate::disk::Disk;
 use crate::fixture::{self, Scratch};
 use crate::memory::quick_dir;
@@ -167,15 +167,22 @@ impl Cluster {
 
     /// Removes the data of node `id`, and its record of its cluster.
     pub fn replace_machine(&self, id: u64) {
-        let data = self.data(id);
-        std::fs::remove_dir_all(&data).unwrap();
-        for name in crate::listing(&self.dir) {
-            let file = self.dir.join(&name);
-            let is_own = |text: String| text.contains(&format!("{data:?}"));
-            if name.starts_with("cluster-id-") && std::fs::read_to_string(&file).is_ok_and(is_own) {
-                std::fs::remove_file(file).unwrap();
-            }
+        std::fs::remove_dir_all(self.data(id)).unwrap();
+        if let Some((file, _)) = self.cluster_record(id) {
+            std::fs::remove_file(file).unwrap();
         }
+    }
+
+    /// The file in which node `id` records its cluster outside its data directory, and its text.
+    fn cluster_record(&self, id: u64) -> Option<(PathBuf, String)> {
+        let data = format!("{:?}", self.data(id));
+        let mut names = crate::listing(&self.dir).into_iter();
+        names.find_map(|name| {
+            let is_record = name.starts_with("cluster-id-") && !name.contains('.');
+            let file = is_record.then(|| self.dir.join(name))?;
+            let text = std::fs::read_to_string(&file).ok()?;
+            text.contains(&data).then_some((file, text))
+        })
     }
 
     /// How often a node's log has `what` in it.
@@ -286,13 +293,22 @@ impl Cluster {
     }
 
     /// Waits until node `id` knows the cluster's id, and returns it. The members agree on the id
-    /// shortly after they begin to serve.
+    /// shortly after they begin to serve, and record it outside their data a moment later.
     pub fn cluster_id(&self, id: u64) -> String {
         let status = until(
             || send_request(self.address(id), "GET", "/status", None),
             |response| response.json()["cluster_id"].is_string(),
         );
-        status.json()["cluster_id"].as_str().unwrap().to_owned()
+        let status = status.json();
+        let cluster = status["cluster_id"].as_str().unwrap();
+        let is_member = status["membership"] == "voter" || status["membership"] == "learner";
+        if is_member && !status["version"].as_str().unwrap().ends_with("-previous") {
+            eventually("the node has recorded its cluster", || {
+                let record = self.cluster_record(id);
+                record.is_some_and(|(_, text)| text.contains(cluster))
+            });
+        }
+        cluster.to_owned()
     }
 
     /// Waits until a running node reports that it is the leader, and returns its id.
