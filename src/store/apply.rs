@@ -31,61 +31,77 @@ impl From<Outcome> for Effect {
 pub(super) trait Rows {
     /// The backend's error type.
     type Error;
+    /// What a write tells of the rows that it has replaced or removed. A backend with a row checksum
+    /// tells their sum, which saves reading them first.
+    type Removed;
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error>;
-    fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;
-    /// Deletes the key. Returns whether it existed.
-    fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
+    fn set(&mut self, key: &str, value: &str) -> Result<Self::Removed, Self::Error>;
+    /// Deletes the key. Returns `None` if it did not exist.
+    fn delete(&mut self, key: &str) -> Result<Option<Self::Removed>, Self::Error>;
     fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, Self::Error>;
     fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), Self::Error>;
 
     /// Looks up an idempotency key. Returns the index of the entry that first used the key, and the
     /// record of that entry's outcome.
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The idempotency record with the lowest log index, and that index.
-    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The idempotency record with the highest log index, and that index.
-    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
+    /// The idempotency record with the highest log index.
+    fn newest(&mut self) -> Result<Option<IdempotencyRecord>, Self::Error>;
     fn insert_record(
         &mut self,
         index: u64,
         key: &str,
-        record: IdempotencyRecord,
+        record: &IdempotencyRecord,
     ) -> Result<(), Self::Error>;
-    fn remove_record(&mut self, index: u64) -> Result<(), Self::Error>;
+    /// Removes the oldest records, up to the first one that `newest` does not evict.
+    fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<Self::Removed, Self::Error>;
 }
 
 /// Applies entries in their order, and returns the effect of each. Does not update the row checksum: a
 /// backend with a file calls this through `running_checksum::commit`.
 pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Effect>, R::Error> {
-    let outcomes = entries.iter().map(|entry| match &entry.payload {
+    let mut newest = None;
+    let effects = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }.into()),
         Payload::Normal(request) => {
             apply_change(rows, entry.log_id.index, request, |rows, request| {
-                apply_once(rows, entry.log_id.index, request)
+                apply_once(rows, entry.log_id.index, request, &mut newest)
             })
         }
     });
-    outcomes.collect()
+    let effects = effects.collect::<Result<_, _>>()?;
+    if let Some(newest) = &newest {
+        rows.evict_records(newest)?;
+    }
+    Ok(effects)
 }
 
 /// Applies an idempotent request, unless its idempotency key already has a record. Then nothing
 /// changes: the same request gets the recorded outcome, and a different one gets `KeyReused`.
-fn apply_once<R: Rows>(rows: &mut R, index: u64, request: &Idempotent) -> Result<Effect, R::Error> {
-    if let Some((first_index, record)) = rows.find_record(&request.key)? {
-        return Ok(record.replay(first_index, request.fingerprint).into());
+///
+/// `newest` is the last record that this batch has made. Records are evicted at the end of the batch,
+/// which is much cheaper than one at a time. Nodes cut the log into different batches, so a record
+/// that awaits its eviction must already count as gone.
+fn apply_once<R: Rows>(
+    rows: &mut R,
+    index: u64,
+    request: &Idempotent,
+    newest: &mut Option<IdempotencyRecord>,
+) -> Result<Effect, R::Error> {
+    let (key, fingerprint) = (&request.key, request.fingerprint);
+    if let Some((first_index, record)) = rows.find_record(key)? {
+        match newest {
+            Some(newest) if newest.evicts(&record) => rows.evict_records(newest)?,
+            _ => return Ok(record.replay(first_index, fingerprint).into()),
+        };
     }
     // The wrapped change cannot be idempotent itself, so the closure is never called.
     let effect = apply_change(rows, index, &request.change, |_, never| match *never {})?;
-    let newest = rows.newest()?.map(|(_, newest)| newest);
-    let (key, fingerprint) = (&request.key, request.fingerprint);
+    if newest.is_none() {
+        *newest = rows.newest()?;
+    }
     let record =
         IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&effect.outcome).into());
-    while let Some((oldest_index, oldest)) = rows.oldest()?
-        && record.evicts(&oldest)
-    {
-        rows.remove_record(oldest_index)?;
-    }
-    rows.insert_record(index, key, record)?;
+    rows.insert_record(index, key, newest.insert(record))?;
     Ok(effect)
 }
 
@@ -154,7 +170,7 @@ fn put<R: Rows>(
     expiry: Option<Expiry>,
 ) -> Result<(), R::Error> {
     rows.set_expiry(key, expiry)?;
-    rows.set(key, value)
+    rows.set(key, value).map(drop)
 }
 
 fn put_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::Error> {
@@ -165,7 +181,7 @@ fn put_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::E
 
 fn remove<R: Rows>(rows: &mut R, key: &str) -> Result<bool, R::Error> {
     rows.set_expiry(key, None)?;
-    rows.delete(key)
+    Ok(rows.delete(key)?.is_some())
 }
 
 /// The changes that a batch of entries makes to a state machine's metadata. A field that is `None`

@@ -95,6 +95,7 @@ impl Memory {
 
 impl Rows for Data {
     type Error = !;
+    type Removed = ();
 
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error> {
         Ok(self.pairs.get(key).map(|value| (**value).to_owned()))
@@ -105,8 +106,8 @@ impl Rows for Data {
         Ok(())
     }
 
-    fn delete(&mut self, key: &str) -> Result<bool, Self::Error> {
-        Ok(self.pairs.remove(key).is_some())
+    fn delete(&mut self, key: &str) -> Result<Option<()>, Self::Error> {
+        Ok(self.pairs.remove(key).map(drop))
     }
 
     fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, Self::Error> {
@@ -127,29 +128,28 @@ impl Rows for Data {
         Ok(row.map(index_and_record))
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
-        Ok(self.idempotency.first_key_value().map(index_and_record))
-    }
-
-    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
-        Ok(self.idempotency.last_key_value().map(index_and_record))
+    fn newest(&mut self) -> Result<Option<IdempotencyRecord>, Self::Error> {
+        let newest = self.idempotency.last_key_value();
+        Ok(newest.map(|(_, (_, record))| record.clone()))
     }
 
     fn insert_record(
         &mut self,
         index: u64,
         key: &str,
-        record: IdempotencyRecord,
+        record: &IdempotencyRecord,
     ) -> Result<(), Self::Error> {
         let key: Arc<str> = key.into();
         self.index_by_key.insert(Arc::clone(&key), index);
-        self.idempotency.insert(index, (key, record));
+        self.idempotency.insert(index, (key, record.clone()));
         Ok(())
     }
 
-    fn remove_record(&mut self, index: u64) -> Result<(), Self::Error> {
-        if let Some((key, _)) = self.idempotency.remove(&index) {
-            self.index_by_key.remove(&key);
+    fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<(), Self::Error> {
+        while let Some(oldest) = self.idempotency.first_entry()
+            && newest.evicts(&oldest.get().1)
+        {
+            self.index_by_key.remove(&oldest.remove().0);
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
     })?;
     source.scan_idempotency(&mut |index, key, record| {
         let record = IdempotencyRecord::decode(record).map_err(|_| StopScan)?;
-        let Ok(()) = data.insert_record(index, key, record);
+        let Ok(()) = data.insert_record(index, key, &record);
         Ok(())
     })?;
     let applied = Applied::from(&metadata);

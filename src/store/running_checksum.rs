@@ -14,11 +14,9 @@ use crate::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
 use crate::os::panics::assert_invariant;
 
 /// What the row checksum needs from a backend's open transaction, in addition to [`Rows`].
-pub(super) trait StoredRows: Rows {
+pub(super) trait StoredRows: Rows<Removed = RowSum> {
     fn metadata(&mut self, name: &str) -> Result<Option<Vec<u8>>, Self::Error>;
     fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), Self::Error>;
-    /// The hash of the idempotent write of the entry at `index`, as it is stored.
-    fn sum_of_record(&mut self, index: u64) -> Result<RowSum, Self::Error>;
     fn corrupt(error: RecordError) -> Self::Error;
 }
 
@@ -86,30 +84,21 @@ struct Summed<'a, R> {
     sum: &'a mut RowSum,
 }
 
-impl<R: StoredRows> Summed<'_, R> {
-    fn subtract_pair(&mut self, key: &str) -> Result<(), R::Error> {
-        let old = self.rows.get(key)?.map(|old| RowSum::pair(key, &old));
-        *self.sum -= old.unwrap_or_default();
-        Ok(())
-    }
-}
-
 impl<R: StoredRows> Rows for Summed<'_, R> {
     type Error = R::Error;
+    type Removed = ();
 
     fn get(&mut self, key: &str) -> Result<Option<String>, R::Error> {
         self.rows.get(key)
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), R::Error> {
-        self.subtract_pair(key)?;
-        *self.sum += RowSum::pair(key, value);
-        self.rows.set(key, value)
+        *self.sum += RowSum::pair(key, value) - self.rows.set(key, value)?;
+        Ok(())
     }
 
-    fn delete(&mut self, key: &str) -> Result<bool, R::Error> {
-        self.subtract_pair(key)?;
-        self.rows.delete(key)
+    fn delete(&mut self, key: &str) -> Result<Option<()>, R::Error> {
+        Ok(self.rows.delete(key)?.map(|removed| *self.sum -= removed))
     }
 
     fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, R::Error> {
@@ -130,11 +119,7 @@ impl<R: StoredRows> Rows for Summed<'_, R> {
         self.rows.find_record(key)
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, R::Error> {
-        self.rows.oldest()
-    }
-
-    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, R::Error> {
+    fn newest(&mut self) -> Result<Option<IdempotencyRecord>, R::Error> {
         self.rows.newest()
     }
 
@@ -142,14 +127,14 @@ impl<R: StoredRows> Rows for Summed<'_, R> {
         &mut self,
         index: u64,
         key: &str,
-        record: IdempotencyRecord,
+        record: &IdempotencyRecord,
     ) -> Result<(), R::Error> {
         *self.sum += RowSum::idempotent(index, key, &record.encode().map_err(R::corrupt)?);
         self.rows.insert_record(index, key, record)
     }
 
-    fn remove_record(&mut self, index: u64) -> Result<(), R::Error> {
-        *self.sum -= self.rows.sum_of_record(index)?;
-        self.rows.remove_record(index)
+    fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<(), R::Error> {
+        *self.sum -= self.rows.evict_records(newest)?;
+        Ok(())
     }
 }

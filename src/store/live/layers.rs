@@ -28,7 +28,7 @@ use crate::store::apply::{self, Rows};
 use crate::store::pagination::{self, Collector};
 use crate::store::sqlite::pool::Pool;
 use crate::store::sqlite::read::{GET, in_read_transaction, last_applied, recall};
-use crate::store::sqlite::write::Statements;
+use crate::store::sqlite::statements::Statements;
 use crate::store::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
 
 /// Sets up the scratch file. WAL mode lets reads run during a write, and a rollback in that mode needs no
@@ -257,24 +257,30 @@ struct LayeredRows<'a> {
     statements: Statements<'a>,
 }
 
+impl LayeredRows<'_> {
+    /// `None` is a tombstone.
+    fn write(&self, key: &str, value: Option<&str>) -> rusqlite::Result<()> {
+        let sql = "INSERT INTO state_machine_kv VALUES (?1, ?2) \
+                   ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+        self.changes.prepare_cached(sql)?.execute((key, value))?;
+        Ok(())
+    }
+}
+
 impl Rows for LayeredRows<'_> {
     type Error = LayerError;
+    type Removed = ();
 
     fn get(&mut self, key: &str) -> Result<Option<String>, LayerError> {
         get(self.changes, self.source, key)
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), LayerError> {
-        Ok(self.statements.set(key, value)?)
+        Ok(self.write(key, Some(value))?)
     }
 
-    fn delete(&mut self, key: &str) -> Result<bool, LayerError> {
-        let existed = self.get(key)?.is_some();
-        if existed {
-            let tombstone = "REPLACE INTO state_machine_kv VALUES (?1, NULL)";
-            self.changes.prepare_cached(tombstone)?.execute([key])?;
-        }
-        Ok(existed)
+    fn delete(&mut self, key: &str) -> Result<Option<()>, LayerError> {
+        Ok(self.get(key)?.map(|_| self.write(key, None)).transpose()?)
     }
 
     fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, LayerError> {
@@ -289,11 +295,7 @@ impl Rows for LayeredRows<'_> {
         Ok(self.statements.find_record(key)?)
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {
-        Ok(self.statements.oldest()?)
-    }
-
-    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {
+    fn newest(&mut self) -> Result<Option<IdempotencyRecord>, LayerError> {
         Ok(self.statements.newest()?)
     }
 
@@ -301,12 +303,13 @@ impl Rows for LayeredRows<'_> {
         &mut self,
         index: u64,
         key: &str,
-        record: IdempotencyRecord,
+        record: &IdempotencyRecord,
     ) -> Result<(), LayerError> {
         Ok(self.statements.insert_record(index, key, record)?)
     }
 
-    fn remove_record(&mut self, index: u64) -> Result<(), LayerError> {
-        Ok(self.statements.remove_record(index)?)
+    fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<(), LayerError> {
+        self.statements.evict_records(newest)?;
+        Ok(())
     }
 }

@@ -75,19 +75,21 @@ impl<'a> RedbRows<'a> {
 
 impl apply::Rows for RedbRows<'_> {
     type Error = redb::Error;
+    type Removed = RowSum;
 
     fn get(&mut self, key: &str) -> Result<Option<String>, redb::Error> {
         let value = self.pairs.get(key)?;
         Ok(value.map(|value| value.value().to_owned()))
     }
 
-    fn set(&mut self, key: &str, value: &str) -> Result<(), redb::Error> {
-        self.pairs.insert(key, value)?;
-        Ok(())
+    fn set(&mut self, key: &str, value: &str) -> Result<RowSum, redb::Error> {
+        let old = self.pairs.insert(key, value)?;
+        Ok(old.map_or_default(|old| RowSum::pair(key, old.value())))
     }
 
-    fn delete(&mut self, key: &str) -> Result<bool, redb::Error> {
-        Ok(self.pairs.remove(key)?.is_some())
+    fn delete(&mut self, key: &str) -> Result<Option<RowSum>, redb::Error> {
+        let old = self.pairs.remove(key)?;
+        Ok(old.map(|old| RowSum::pair(key, old.value())))
     }
 
     fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, redb::Error> {
@@ -121,19 +123,16 @@ impl apply::Rows for RedbRows<'_> {
         }
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        index_and_record(self.open_idempotency_tables()?.records.first()?)
-    }
-
-    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        index_and_record(self.open_idempotency_tables()?.records.last()?)
+    fn newest(&mut self) -> Result<Option<IdempotencyRecord>, redb::Error> {
+        let newest = self.open_idempotency_tables()?.records.last()?;
+        newest.map(|(_, row)| decode(row.value().1)).transpose()
     }
 
     fn insert_record(
         &mut self,
         index: u64,
         key: &str,
-        record: IdempotencyRecord,
+        record: &IdempotencyRecord,
     ) -> Result<(), redb::Error> {
         let record = record.encode().map_err(corrupt)?;
         let tables = self.open_idempotency_tables()?;
@@ -142,12 +141,20 @@ impl apply::Rows for RedbRows<'_> {
         Ok(())
     }
 
-    fn remove_record(&mut self, index: u64) -> Result<(), redb::Error> {
+    fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<RowSum, redb::Error> {
         let tables = self.open_idempotency_tables()?;
-        if let Some(removed) = tables.records.remove(index)? {
-            tables.index_by_key.remove(removed.value().0)?;
+        let mut sum = RowSum::default();
+        loop {
+            let oldest = index_and_record(tables.records.first()?)?;
+            if !oldest.is_some_and(|(_, oldest)| newest.evicts(&oldest)) {
+                return Ok(sum);
+            }
+            if let Some((index, row)) = tables.records.pop_first()? {
+                let (key, record) = row.value();
+                sum += RowSum::idempotent(index.value(), key, record);
+                tables.index_by_key.remove(key)?;
+            }
         }
-        Ok(())
     }
 }
 
@@ -159,12 +166,6 @@ impl StoredRows for RedbRows<'_> {
     fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), redb::Error> {
         self.metadata.insert(name, record)?;
         Ok(())
-    }
-
-    fn sum_of_record(&mut self, index: u64) -> Result<RowSum, redb::Error> {
-        let row = self.open_idempotency_tables()?.records.get(index)?;
-        let sum = row.map(|row| RowSum::idempotent(index, row.value().0, row.value().1));
-        Ok(sum.unwrap_or_default())
     }
 
     fn corrupt(error: RecordError) -> redb::Error {

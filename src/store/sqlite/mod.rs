@@ -6,7 +6,7 @@
 //! Other programs, such as the `sqlite3` shell, may use the database while the node runs, and several
 //! submodules deal with what those programs can do.
 //!
-//! - `write`: the connection that applies entries.
+//! - `write`, `statements`: the connection that applies entries, and its SQL.
 //! - `pool`, `read`: the read connections, and their queries.
 //! - `read_view`: reads all data in one transaction, for a digest or a scrub.
 //! - `checkpoint`: keeps the write-ahead log short.
@@ -44,8 +44,9 @@ pub(super) mod pool;
 pub(super) mod read;
 mod read_view;
 mod snapshot;
+pub(super) mod statements;
 mod wal_monitor;
-pub(super) mod write;
+mod write;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -62,8 +63,9 @@ use self::applied_file::{AppliedFile, AppliedMark};
 use self::checkpoint::Checkpointer;
 use self::failed_pages::RowCheck;
 use self::pool::Pool;
+use self::statements::Statements;
 use self::wal_monitor::WalMonitor;
-use self::write::{SqliteWriter, Statements, apply_rows};
+use self::write::{SqliteWriter, apply_rows};
 use super::apply::MetadataChange;
 use super::backend::FullScan;
 use super::compaction::ReadLog;

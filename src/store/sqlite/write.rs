@@ -12,26 +12,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::libc::F_WRLCK;
-use rusqlite::types::Type;
-use rusqlite::{CachedStatement, Connection, OptionalExtension as _};
+use rusqlite::Connection;
 
 use super::detect_overwrite::ExpectedContents;
-use super::read::index_and_record;
+use super::statements::Statements;
 use super::wal_monitor::WalMonitor;
 use crate::fs::{durable, lock, names, page_cache};
-use crate::model::checksum::RowSum;
 use crate::model::entry::Entry;
-use crate::model::expiry::Expiry;
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::{LogId, RecordError};
+use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
-use crate::sqlite::expiry::ExpiryTable;
 use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
 use crate::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::store::StorageError;
-use crate::store::apply::{Effect, Rows};
+use crate::store::apply::Effect;
 use crate::store::compaction::ChangedRecords;
-use crate::store::running_checksum::{self, StoredRows};
+use crate::store::running_checksum;
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
 /// writes to random keys seldom read the file. It is the largest part of a node's memory budget of
@@ -222,157 +217,3 @@ fn invalidate_index(index: &File) -> std::io::Result<bool> {
 
 /// The capacity of the writer's statement cache: its own statements and those of idempotent writes.
 const STATEMENT_CACHE_CAPACITY: usize = 32;
-
-/// The prepared statements through which `apply` reads and changes rows in an open transaction.
-pub(crate) struct Statements<'a> {
-    connection: &'a Connection,
-    get: CachedStatement<'a>,
-    set: CachedStatement<'a>,
-    delete: CachedStatement<'a>,
-    expiries: ExpiryTable<'a>,
-    /// Prepared for the first idempotent write of a batch: other writes do not need them.
-    idempotent: Option<IdempotencyStatements<'a>>,
-}
-
-/// Statements on the table of idempotent writes.
-struct IdempotencyStatements<'a> {
-    find_record: CachedStatement<'a>,
-    oldest: CachedStatement<'a>,
-    newest: CachedStatement<'a>,
-    insert_record: CachedStatement<'a>,
-    remove_record: CachedStatement<'a>,
-}
-
-impl<'a> Statements<'a> {
-    pub(crate) fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
-        Ok(Self {
-            connection,
-            get: connection.prepare_cached(super::read::GET)?,
-            set: connection.prepare_cached(
-                "INSERT INTO state_machine_kv(key, value) VALUES (?1, ?2) \
-                 ON CONFLICT (key) DO UPDATE SET value = excluded.value",
-            )?,
-            delete: connection.prepare_cached("DELETE FROM state_machine_kv WHERE key = ?1")?,
-            expiries: ExpiryTable::of(connection)?,
-            idempotent: None,
-        })
-    }
-
-    fn idempotent(&mut self) -> rusqlite::Result<&mut IdempotencyStatements<'a>> {
-        let prepared = match self.idempotent.take() {
-            Some(prepared) => prepared,
-            None => IdempotencyStatements::prepare(self.connection)?,
-        };
-        Ok(self.idempotent.insert(prepared))
-    }
-}
-
-impl<'a> IdempotencyStatements<'a> {
-    fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
-        // A legacy node's file lacks the table.
-        connection
-            .prepare_cached(sqlite::IDEMPOTENCY_SCHEMA)?
-            .execute([])?;
-        let prepare = |sql| connection.prepare_cached(sql);
-        Ok(Self {
-            find_record: prepare("SELECT log_index, record FROM aspen_idempotency WHERE key = ?1")?,
-            oldest: prepare(
-                "SELECT log_index, record FROM aspen_idempotency ORDER BY log_index LIMIT 1",
-            )?,
-            newest: prepare(
-                "SELECT log_index, record FROM aspen_idempotency ORDER BY log_index DESC LIMIT 1",
-            )?,
-            insert_record: prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?,
-            remove_record: prepare("DELETE FROM aspen_idempotency WHERE log_index = ?1")?,
-        })
-    }
-}
-
-impl Rows for Statements<'_> {
-    type Error = rusqlite::Error;
-
-    fn get(&mut self, key: &str) -> rusqlite::Result<Option<String>> {
-        self.get.query_row([key], |row| row.get(0)).optional()
-    }
-
-    fn set(&mut self, key: &str, value: &str) -> rusqlite::Result<()> {
-        self.set.execute((key, value)).map(|_| ())
-    }
-
-    fn delete(&mut self, key: &str) -> rusqlite::Result<bool> {
-        self.delete.execute([key]).map(|rows| rows > 0)
-    }
-
-    fn expiry(&mut self, key: &str) -> rusqlite::Result<Option<Expiry>> {
-        self.expiries.get(key)
-    }
-
-    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> rusqlite::Result<()> {
-        self.expiries.set(key, expiry)
-    }
-
-    fn find_record(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
-        let select = &mut self.idempotent()?.find_record;
-        select.query_row([key], index_and_record).optional()
-    }
-
-    fn oldest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
-        let select = &mut self.idempotent()?.oldest;
-        select.query_row([], index_and_record).optional()
-    }
-
-    fn newest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
-        let select = &mut self.idempotent()?.newest;
-        select.query_row([], index_and_record).optional()
-    }
-
-    fn insert_record(
-        &mut self,
-        index: u64,
-        key: &str,
-        record: IdempotencyRecord,
-    ) -> rusqlite::Result<()> {
-        let record = record
-            .encode()
-            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
-        let insert = &mut self.idempotent()?.insert_record;
-        insert
-            .execute((sqlite::log_index(index), key, record))
-            .map(|_| ())
-    }
-
-    fn remove_record(&mut self, index: u64) -> rusqlite::Result<()> {
-        let delete = &mut self.idempotent()?.remove_record;
-        delete.execute([sqlite::log_index(index)]).map(|_| ())
-    }
-}
-
-impl StoredRows for Statements<'_> {
-    fn metadata(&mut self, name: &str) -> rusqlite::Result<Option<Vec<u8>>> {
-        let select = "SELECT value FROM state_machine_meta WHERE key = ?1";
-        let mut select = self.connection.prepare_cached(select)?;
-        select.query_row([name], |row| row.get(0)).optional()
-    }
-
-    fn set_metadata(&mut self, name: &str, record: &[u8]) -> rusqlite::Result<()> {
-        let mut set = self.connection.prepare_cached(
-            "INSERT INTO state_machine_meta VALUES (?1, ?2) \
-             ON CONFLICT (key) DO UPDATE SET value = excluded.value",
-        )?;
-        set.execute((name, record)).map(drop)
-    }
-
-    fn sum_of_record(&mut self, index: u64) -> rusqlite::Result<RowSum> {
-        let select = "SELECT key, record FROM aspen_idempotency WHERE log_index = ?1";
-        let mut select = self.connection.prepare_cached(select)?;
-        let sum = select.query_row([sqlite::log_index(index)], |row| {
-            let (key, record) = (row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_blob()?);
-            Ok(RowSum::idempotent(index, key, record))
-        });
-        Ok(sum.optional()?.unwrap_or_default())
-    }
-
-    fn corrupt(error: RecordError) -> rusqlite::Error {
-        rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
-    }
-}

@@ -141,6 +141,27 @@ fn the_oldest_are_forgotten_when_there_are_too_many() {
 }
 
 #[test]
+fn what_is_forgotten_does_not_depend_on_the_batches() {
+    // The second `k1` finds its record, and the third comes just after that record was evicted.
+    let keys = (1..=MAX_RECORDS).chain([1, MAX_RECORDS + 1, 1, 3, 2]);
+    let entries = keys
+        .zip(1..)
+        .map(|(n, index)| once(index, &format!("k{n}"), put("a", "1")));
+    let entries = Vec::from_iter(entries);
+    let mut digests = Vec::new();
+    for batch in [1, 7, entries.len()] {
+        for fixture in Fixture::all() {
+            let apply = |entries| fixture.store.apply(entries).unwrap();
+            let outcomes = Vec::from_iter(entries.chunks(batch).flat_map(apply));
+            let wanted = [replayed(1, 0), DONE, DONE, replayed(3, 0), DONE];
+            assert!(outcomes.ends_with(&wanted), "{batch}: {outcomes:?}");
+            digests.push(digest(&fixture.store).idempotency);
+        }
+    }
+    assert!(digests.iter().all(|it| *it == digests[0]), "{digests:?}");
+}
+
+#[test]
 fn the_oldest_are_forgotten_when_they_take_too_much() {
     for fixture in Fixture::all() {
         let value = "x".repeat(MAX_CONFLICT_VALUE_BYTES);
