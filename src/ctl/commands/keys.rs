@@ -9,6 +9,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
 
+use super::delete_prefix;
 use super::listing::{Fields, Listing};
 use crate::ctl::connection::client::{Client, HttpRequest, key_path};
 use crate::ctl::error::CtlError;
@@ -20,7 +21,7 @@ use crate::model::limits::{self, MAX_VALUE_BYTES};
 use crate::protocol::api::corruption::CORRUPT;
 use crate::protocol::api::requests::{Batch, Expectation, Pair, Set};
 use crate::protocol::api::responses::{BatchDone, KeyValue, Removed, Written};
-use crate::telemetry::{self, Chain};
+use crate::telemetry;
 
 /// The number of keys in one batch of an import. The API's limit is a little higher.
 pub(super) const KEYS_PER_REQUEST: usize = 1000;
@@ -314,7 +315,7 @@ pub(crate) fn delete(
     json: bool,
 ) -> Result<bool, CtlError> {
     if let Some(prefix) = &options.prefix {
-        return delete_prefix(client, prefix, options.yes, json);
+        return delete_prefix::run(client, prefix, options.yes, json);
     }
     let key = options.key.as_deref().unwrap_or_default();
     let request = HttpRequest {
@@ -340,45 +341,6 @@ pub(crate) fn delete(
         output::line(&format!("deleted at index {}", removed.index))?
     }
     Ok(true)
-}
-
-/// Deletes the keys that begin with `prefix`, a page at a time.
-fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
-    let listing = Listing::new(client, prefix, false);
-    // `--prefix "$APP/"` is `/` if the variable is not set, and all keys may begin with that.
-    let is_suspect = !prefix.contains(char::is_alphanumeric);
-    if !yes && (is_suspect || io::stdin().is_terminal()) {
-        let count = listing.count()?;
-        let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
-        if count > 0 && !output::ask_yes_or_no(&question)? {
-            let reason =
-                "nothing was deleted: the question was not answered with yes (--yes answers it)";
-            return Err(CtlError::Transient(reason.to_owned()));
-        }
-    }
-    let (mut deleted, bar) = (0, progress::keys());
-    let done = listing.keys(|keys| {
-        if !keys.is_empty() {
-            deleted += write_batch(client, Vec::new(), keys)?.deleted;
-            bar.set_position(deleted);
-        }
-        Ok(())
-    });
-    bar.finish_and_clear();
-    done.map_err(|error| CtlError::Partial {
-        message: format!(
-            "deleting stopped after {deleted} keys; {}: {}",
-            error.retry_advice("command"),
-            Chain(&error)
-        ),
-        exit: error.exit(),
-    })?;
-    match (json, deleted) {
-        (true, _) => output::json(&json!({ "prefix": prefix, "deleted": deleted }))?,
-        (false, 0) => output::stderr_line(&format!("aspenctl: no key begins with {prefix:?}")),
-        (false, _) => output::line(&format!("{} deleted", output::keys(deleted)))?,
-    }
-    Ok(deleted > 0)
 }
 
 /// Escapes `text`, so that a line break in it cannot be mistaken for the end of a line of the list.

@@ -4,6 +4,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod compare_members;
+mod delete_prefix;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod keys;

@@ -228,6 +228,13 @@ impl Caller {
         }
     }
 
+    /// The name of the caller's token, for the log.
+    pub(crate) fn name(&self) -> String {
+        let tokens = self.auth.0.borrow();
+        let name = self.role(&tokens).map(TokenRole::name);
+        name.unwrap_or(refusals::UNKNOWN).to_owned()
+    }
+
     /// The name under which the cluster remembers this caller's idempotency key. It depends on the
     /// client's name, so it outlasts a new token. No header can hold its first character.
     pub(crate) fn scoped(&self, key: String) -> String {

@@ -410,6 +410,12 @@ pub(crate) fn count(query: Option<&str>) -> Result<(String, Consistency), ApiErr
     Ok((prefix.unwrap_or_default(), consistency))
 }
 
+/// The prefix whose deletion a batch begins.
+pub(crate) fn deleted_prefix(query: Option<&str>) -> Result<Option<String>, ApiError> {
+    let [prefix] = parameters(query, ["prefix"])?;
+    Ok(prefix)
+}
+
 /// The flag `keys` of `/status`. A query without it is ignored, as in earlier releases.
 pub(crate) fn wants_keys(query: Option<&str>) -> Result<bool, ApiError> {
     let mut pairs = query.unwrap_or_default().split('&');

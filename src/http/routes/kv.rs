@@ -293,6 +293,14 @@ pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: boo
 /// declared as JSON.
 pub(super) async fn json_body(app: &AppState, request: Request) -> Result<ReceivedBody, ApiError> {
     input::no_parameters(request.uri().query())?;
+    json_body_after_query(app, request).await
+}
+
+/// Like [`json_body`], for a route that has read its query.
+pub(super) async fn json_body_after_query(
+    app: &AppState,
+    request: Request,
+) -> Result<ReceivedBody, ApiError> {
     input::require_json(request.headers())?;
     input::refuse_content_encoding(request.headers())?;
     app.limits().receive_body(request.into_body()).await

@@ -6,7 +6,7 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::kv::{
-    ASPEN_INDEX, budgeted_response, build_write, conflict, idempotency_key, json_body,
+    ASPEN_INDEX, budgeted_response, build_write, conflict, idempotency_key, json_body_after_query,
     mark_if_replayed, offload, submit, with_run,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
@@ -21,6 +21,7 @@ use crate::protocol::api::requests;
 use crate::protocol::api::responses::{BatchDone, KeyValue, Page};
 use crate::raft::RequestError;
 use crate::store::QueryResult;
+use crate::telemetry::events;
 
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",
@@ -71,7 +72,10 @@ pub(super) async fn list(
 
 /// Sets and deletes keys, all or none. With `expect`, only if those keys hold those values.
 #[utoipa::path(post, path = "/api/kv", tag = "keys",
-    params(IdempotencyKeyHeader),
+    params(
+        ("prefix" = Option<String>, Query, description = "Says that this batch begins to delete all keys with this prefix, which the node then logs. It deletes only the keys in `delete`, and all of them must have the prefix", example = "user/"),
+        IdempotencyKeyHeader,
+    ),
     request_body(content = requests::Batch,
         example = json!({"set": [{"key": "greeting", "value": "hello"}], "delete": ["user/17"]})),
     responses(
@@ -88,11 +92,16 @@ pub(crate) async fn batch(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let idempotency = idempotency_key(request.headers())?;
-    let ReceivedBody { bytes, share } = json_body(&app, request).await?;
+    let prefix = input::deleted_prefix(request.uri().query())?;
+    let ReceivedBody { bytes, share } = json_body_after_query(&app, request).await?;
     let writer = caller.clone();
+    let common_prefix = prefix.clone();
     let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
+        if let Some(prefix) = common_prefix {
+            require_deletes_with(&prefix, &write)?;
+        }
         let set_count = match &write {
             Plain::Batch { set, .. } => set.len(),
             Plain::Transaction(transaction) => transaction.set.len(),
@@ -114,6 +123,16 @@ pub(crate) async fn batch(
         }
         _ => 0,
     };
+    if let Some(prefix) = prefix.filter(|_| deleted > 0) {
+        let (client, index) = (caller.name(), written.index);
+        tracing::info!(
+            target: "aspen::http::keys",
+            MESSAGE_ID = events::PREFIX_DELETED,
+            ASPEN_CLIENT = client,
+            ASPEN_INDEX = index,
+            "The client {client} deletes all keys with the prefix {prefix:?}, from index {index} on"
+        );
+    }
     let done = BatchDone {
         index: written.index,
         set: set_count,
@@ -121,4 +140,15 @@ pub(crate) async fn batch(
     };
     let result = Ok(build_response::json(StatusCode::OK, &done));
     Ok(mark_if_replayed(result, written.replayed))
+}
+
+/// Keeps a client from having a prefix logged that it does not delete.
+fn require_deletes_with(prefix: &str, write: &Plain) -> Result<(), ApiError> {
+    match write {
+        Plain::Batch { delete, .. } if delete.iter().all(|key| key.starts_with(prefix)) => Ok(()),
+        _ => Err(ApiError::bad_request(
+            "with prefix, each key in \"delete\" must have that prefix, and the batch can have no \
+             condition or TTL; nothing was done",
+        )),
+    }
 }

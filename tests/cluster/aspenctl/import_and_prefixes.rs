@@ -74,11 +74,23 @@ fn a_prefix_selects_what_is_exported_and_deleted_and_an_unset_variable_deletes_n
         "2500 keys deleted\n"
     );
     run(&["delete", "--prefix", "/a/"], 1);
+    let foreign = json!({"delete": ["/a0"]});
+    let refused = common::client::send_request(
+        cluster.address(1),
+        "POST",
+        "/api/kv?prefix=/a/",
+        Some(&foreign),
+    );
+    assert_eq!(refused.error_code(), "bad_request");
     assert_eq!(run(&["list", "--keys-only"], 0), "/a\n/a0\n");
     assert_eq!(
         run(&["delete", "--prefix", "/", "--yes"], 0),
         "2 keys deleted\n"
     );
+    common::client::eventually("the second deletion is logged", || {
+        cluster.logged(1, r#"deletes all keys with the prefix "/","#) > 0
+    });
+    assert_eq!(cluster.logged(1, "deletes all keys"), 2);
 }
 
 #[test(slow)]

@@ -1,0 +1,95 @@
+//! `aspenctl delete --prefix`: lists the keys, and deletes each page with a batch.
+
+use std::collections::VecDeque;
+use std::io::{self, IsTerminal as _};
+use std::panic::resume_unwind;
+use std::thread::{ScopedJoinHandle, scope};
+
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use super::listing::Listing;
+use crate::ctl::connection::client::{Client, HttpRequest, encoded};
+use crate::ctl::error::CtlError;
+use crate::ctl::{output, progress};
+use crate::os::threads;
+use crate::protocol::api::responses::BatchDone;
+use crate::telemetry::Chain;
+
+/// While the node applies one batch, it logs the next one, and a third is on its way.
+const BATCHES_IN_FLIGHT: usize = 3;
+
+/// Returns whether any key was deleted.
+pub(super) fn run(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
+    let listing = Listing::new(client, prefix, false);
+    // `--prefix "$APP/"` is `/` if the variable is not set, and all keys may begin with that.
+    let is_suspect = !prefix.contains(char::is_alphanumeric);
+    if !yes && (is_suspect || io::stdin().is_terminal()) {
+        let count = listing.count()?;
+        let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
+        if count > 0 && !output::ask_yes_or_no(&question)? {
+            let reason =
+                "nothing was deleted: the question was not answered with yes (--yes answers it)";
+            return Err(CtlError::Transient(reason.to_owned()));
+        }
+    }
+    let bar = progress::keys();
+    let done = delete_all(client, &listing, prefix, &bar);
+    let deleted = bar.position();
+    bar.finish_and_clear();
+    done.map_err(|error| CtlError::Partial {
+        message: format!(
+            "deleting stopped after {deleted} keys; {}: {}",
+            error.retry_advice("command"),
+            Chain(&error)
+        ),
+        exit: error.exit(),
+    })?;
+    match (json, deleted) {
+        (true, _) => output::json(&json!({ "prefix": prefix, "deleted": deleted }))?,
+        (false, 0) => output::stderr_line(&format!("aspenctl: no key begins with {prefix:?}")),
+        (false, _) => output::line(&format!("{} deleted", output::keys(deleted)))?,
+    }
+    Ok(deleted > 0)
+}
+
+/// `bar` counts the deleted keys. No batch is in flight when this function returns.
+fn delete_all(
+    client: &Client,
+    listing: &Listing<'_>,
+    prefix: &str,
+    bar: &ProgressBar,
+) -> Result<(), CtlError> {
+    let delete = &|target: &str, keys: &[String]| {
+        let body = json!({ "delete": keys });
+        let done: BatchDone = client.write(HttpRequest::post(target, Some(&body)))?;
+        bar.inc(done.deleted);
+        Ok::<_, CtlError>(())
+    };
+    let finish =
+        |batch: ScopedJoinHandle<'_, _>| batch.join().unwrap_or_else(|panic| resume_unwind(panic));
+    scope(|scope| {
+        let mut in_flight = VecDeque::new();
+        let mut is_first = true;
+        listing.keys(|keys| {
+            if keys.is_empty() {
+                return Ok(());
+            }
+            // The node logs the prefix with the first batch, so even an interrupted command leaves its line.
+            if std::mem::take(&mut is_first) {
+                match delete(&format!("/api/kv?prefix={}", encoded(prefix)), &keys) {
+                    // A node of 1.0.0 does not know the parameter.
+                    Err(error) if error.has_code("bad_request") => {}
+                    done => return done,
+                }
+            }
+            if in_flight.len() == BATCHES_IN_FLIGHT {
+                in_flight.pop_front().map(finish).transpose()?;
+            }
+            let batch = threads::start_in(scope, "delete", move || delete("/api/kv", &keys));
+            in_flight.push_back(batch.map_err(|error| CtlError::Transient(error.to_string()))?);
+            Ok(())
+        })?;
+        in_flight.into_iter().try_for_each(finish)
+    })
+}
