@@ -350,16 +350,13 @@ pub(super) fn on_one_line(text: &str) -> String {
 
 pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result<bool, CtlError> {
     let listing = Listing::new(client, &options.prefix, options.stale);
-    let print = |object: serde_json::Value, line: String| {
-        if json {
-            output::json(&object)
-        } else {
-            output::raw_line(&line)
-        }
-    };
     if options.count {
         let count = listing.count()?;
-        print(json!({ "count": count }), count.to_string())?;
+        if json {
+            output::json(&json!({ "count": count }))?;
+        } else {
+            output::raw_line(&count.to_string())?;
+        }
         return Ok(true);
     }
     let fields = if options.keys_only {
@@ -371,17 +368,20 @@ pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result
     };
     let dir = spool::temporary_dir();
     let bar = ProgressBar::hidden();
+    let mut out = BufWriter::new(io::stdout().lock());
     listing.at_one_moment(fields, &dir, &bar, |pair| {
-        let key = on_one_line(&pair.key);
-        match fields {
-            Fields::Key => print(json!({ "key": pair.key }), key),
+        let key = &pair.key;
+        let written = match fields {
+            Fields::Key if json => output::write_json(&mut out, &json!({ "key": key })),
+            Fields::Key => writeln!(out, "{}", on_one_line(key)),
             Fields::KeyAndValue => {
-                output::raw_line(&format!("{key}\t{}", on_one_line(&pair.value)))
+                writeln!(out, "{}\t{}", on_one_line(key), on_one_line(&pair.value))
             }
-            Fields::All => output::json(&pair),
-        }?;
-        output::require_reader()
+            Fields::All => output::write_json(&mut out, &pair),
+        };
+        written.map_err(CtlError::Output)
     })?;
+    out.flush().map_err(CtlError::Output)?;
     Ok(true)
 }
 
