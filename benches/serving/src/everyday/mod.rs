@@ -3,7 +3,7 @@
 //! Both systems run at once and take turns, so that a host whose speed drifts affects both alike. A
 //! turn returns the seconds of one operation. It checks its results, outside that time where it can.
 //!
-//! `etcd`, `etcdctl`, `etcdutl` and `python3` come from `PATH`. Python needs `aiohttp` and `aetcd`.
+//! `etcd`, `etcdctl`, `etcdutl` and `python3` come from `PATH`. Python needs `httptools`, `orjson` and `aetcd`.
 
 mod calls;
 mod commands;

@@ -102,7 +102,7 @@ impl Python {
         let output = BufReader::new(process.stdout.as_mut().ok_or("no pipe")?);
         let seconds = output.lines().next_line().await?;
         Ok(seconds
-            .ok_or("Python has failed; it needs aiohttp and aetcd")?
+            .ok_or("Python has failed; it needs httptools and aetcd")?
             .parse()?)
     }
 }
