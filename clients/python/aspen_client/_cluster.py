@@ -33,6 +33,8 @@ from ._observed import FRESH
 from ._response import parse_body, parse_index
 from ._settings import Settings
 
+# Asks for the data that a node has, which needs no quorum.
+STALE = "consistency=stale"
 # Seconds for which a node may be silent before the next one is tried. This doubles
 # after a round with a timeout, because the whole cluster may be slow. It also doubles
 # when a write times out, because each repetition waits for the disks again.
@@ -319,6 +321,11 @@ def _decode(url: str, request: Request, raw: RawResponse) -> Response:
         code = None
         fault = "has a body that is too large for" if raw.is_cut else "is not from"
         message = f"status {raw.status} {fault} Aspen's API: {bytes(raw.body[:100])!r}"
+    elif raw.index == "0" and request.target.endswith(STALE):
+        # A new or replaced node would report that no key exists.
+        empty = Unavailable(f"{url}: the node has not received the cluster's data yet")
+        empty.status = 503
+        raise empty
     elif raw.status == 200:
         return Response(body, index)
     else:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from urllib.parse import urlencode
 
 from ._batch import Batch
-from ._cluster import Cluster
+from ._cluster import STALE, Cluster
 from ._errors import Conflict
-from ._listing import STALE, key_path, text
+from ._listing import key_path, text
 
 # Seconds. After a conflict, `update` pauses for a random part of a doubling limit.
 FIRST_BACKOFF = 0.005

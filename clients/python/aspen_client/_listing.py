@@ -7,7 +7,7 @@ from operator import itemgetter
 from urllib.parse import quote, urlencode
 
 from ._clock import Deadline
-from ._cluster import PAUSE, Cluster, OnFailure, Response, give_up
+from ._cluster import PAUSE, STALE, Cluster, OnFailure, Response, give_up
 from ._errors import AspenError, HistoryGone, Unavailable
 from ._snapshot import Snapshot
 from ._watch import Cursor
@@ -16,8 +16,6 @@ from ._watch import Cursor
 PAGE_PAIRS = 1000
 # Seconds between two requests to a node that has not applied the last page's index.
 CATCH_UP_PAUSE = 0.02
-# Asks for the data that a node has, which needs no quorum.
-STALE = "consistency=stale"
 
 
 def text(key: object) -> str:

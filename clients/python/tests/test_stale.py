@@ -63,6 +63,22 @@ class WithoutQuorum(WithClient):
         self.write({"p/a": "newest"})
         self.assertEqual(next(copies), NEW | {"p/a": "newest"})
 
+    def test_a_node_without_data_leaves_stale_reads_to_the_others(self):
+        def is_waiting_for_data():
+            try:
+                alone.get("p/a", stale=True)
+            except Unavailable as error:
+                return "not received the cluster's data" in str(error)
+            self.fail("a node without data has answered")
+
+        empty = three_nodes.__wrapped__()[0]
+        self.addCleanup(empty.stop)
+        empty.launch()
+        alone = self.connect(empty.address, timeout=0.3)
+        until(is_waiting_for_data)
+        client = self.connect([empty.address, self.ahead.address], timeout=LONG)
+        self.assertEqual(client.snapshot("p/", stale=True), NEW)
+
 
 class AsyncWithoutQuorum(WithAsyncClient, WithoutQuorum):
     pass
