@@ -200,7 +200,9 @@ impl<'a> ControlNode<'a> {
         let third = &self.machines[2];
         third.ok("systemctl stop aspen-node; rm -r /var/lib/aspen/*");
         let (has_succeeded, printed) = self.try_playbook("site.yml", &["--limit", "10.0.0.3"]);
-        assert!(!has_succeeded && printed.contains("its data is gone"));
+        // If the member was the leader, only the cluster knows that it had data.
+        let is_named = printed.contains("its data is gone") || printed.contains("bars this node");
+        assert!(!has_succeeded && is_named);
         self.converge(&["-e", r#"{"aspen_replace": ["10.0.0.3"]}"#]);
         third.ok("systemctl restart aspen-node");
         assert_eq!(members(&self.machines[0]), voters([1, 2, 4]));
