@@ -48,7 +48,7 @@ const CHANGE_JSON_BYTES: usize = 64;
         ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now", example = 1237),
         ("wait" = Option<u16>, Query, description = "Seconds to wait for a change, 10 by default", maximum = 300, example = 0),
         ("until" = Option<u64>, Query, description = "To catch up: answer at once, with only the last change of each key up to this index, and with its `ttl`. Ask again while the `index` of the answer is lower", example = 1240),
-        ("waited" = Option<u64>, Query, description = "To wait in the queue of the lock `key`: the milliseconds for which the client has waited so far. The answer comes within 5 s, and has a change only if it is this client's turn to try. Not with `after` or `until`"),
+        ("waited" = Option<u64>, Query, description = "To wait in the queue of the lock `key`: the milliseconds for which the client has waited so far. The answer comes within 5 s, and has a change only if it is this client's turn to try. Not with `after` or `until`", example = 0),
         ("refused" = Option<bool>, Query, description = "With `waited`: whether the client has had a turn, and got 409"),
     ),
     responses(
