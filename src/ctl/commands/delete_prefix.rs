@@ -26,7 +26,10 @@ pub(super) fn run(client: &Client, prefix: &str, yes: bool, json: bool) -> Resul
     let is_suspect = !prefix.contains(char::is_alphanumeric);
     if !yes && (is_suspect || io::stdin().is_terminal()) {
         let count = listing.count()?;
-        let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
+        let question = format!(
+            "This deletes {} with the prefix {prefix:?}.",
+            output::keys(count)
+        );
         if count > 0 && !output::ask_yes_or_no(&question)? {
             let reason =
                 "nothing was deleted: the question was not answered with yes (--yes answers it)";

@@ -73,7 +73,8 @@ pub(crate) struct DeleteOptions {
     /// The key
     #[arg(value_parser = crate::ctl::parse_key, required_unless_present = "prefix")]
     key: Option<String>,
-    /// Delete all keys with this prefix (`list PREFIX` shows them); asks first on a terminal
+    /// Delete all keys with this prefix (`list PREFIX` shows them); asks first on a terminal, and always
+    /// if the prefix has no letter or digit
     #[arg(long, conflicts_with = "key", value_parser = parse_prefix_to_delete)]
     prefix: Option<String>,
     /// Only if the key holds this value
