@@ -3,7 +3,8 @@
 //!
 //! The comparison is the plan of a start, so it reads only a few records, and the node may be running.
 
-use std::io::Write as _;
+use std::io::{self, ErrorKind, Write as _};
+use std::net::{SocketAddr, TcpListener};
 
 use super::check_manual_start::data_dir_of_service;
 use crate::config::settings::Settings;
@@ -101,10 +102,38 @@ pub(in crate::service) fn require_fit_for_restart(
             problems.push(problem("cluster.storage_backend", message));
         }
     }
+    let listen = newer.settings.http.listen;
+    if let Some(error) = why_unusable(listen, running) {
+        let message = format!("found {listen}, where this node cannot listen: {error}");
+        problems.push(problem("http.listen", message));
+    }
     if problems.is_empty() {
         return Ok(());
     }
     Err(ConfigError::Invalid(problems))
+}
+
+/// Why a restart of the node with the settings `running` could not move its API to `address`. A lack of
+/// rights does not count, because the unit may grant more by then.
+fn why_unusable(mut address: SocketAddr, running: &Settings) -> Option<io::Error> {
+    if address == running.http.listen {
+        return None;
+    }
+    // The restart frees these ports.
+    if [
+        running.http.listen.port(),
+        running.cluster.peer_listen.port(),
+    ]
+    .contains(&address.port())
+    {
+        address.set_port(0);
+    }
+    let error = TcpListener::bind(address).err()?;
+    matches!(
+        error.kind(),
+        ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable
+    )
+    .then_some(error)
 }
 
 fn start_errors(loaded: &LoadedConfig) -> Vec<ExplainedError> {

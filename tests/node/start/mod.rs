@@ -7,6 +7,7 @@ mod legacy_settings;
 mod missing_data;
 pub(crate) mod permissions;
 mod private_files;
+mod reloads;
 mod restored_files;
 mod start_checks;
 mod typed_input;
