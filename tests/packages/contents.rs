@@ -96,10 +96,14 @@ fn assert_holds(kind: Kind, extra: &[&str]) {
     let Some(files) = files(kind) else { return };
     let wanted: BTreeSet<_> = COMMON.iter().chain(extra).copied().collect();
     let found: BTreeSet<_> = files.iter().map(String::as_str).collect();
-    // New documentation pages and files of the client libraries need not be listed here.
+    // New documentation pages and files of the client libraries and the role need not be listed here.
     let is_page = |path: &str| {
         path.strip_prefix("/usr/share/doc/aspen/")
-            .is_some_and(|rest| rest.ends_with(".md") || rest.starts_with("clients/"))
+            .is_some_and(|rest| {
+                rest.ends_with(".md")
+                    || rest.starts_with("clients/")
+                    || rest.starts_with("packaging/examples/ansible/")
+            })
     };
     let missing: Vec<_> = wanted.difference(&found).collect();
     let unknown: Vec<_> = found.difference(&wanted).filter(|p| !is_page(p)).collect();
