@@ -349,7 +349,7 @@ fn a_cluster_with_a_voter_that_was_never_reached_goes_back_over_a_breaking_conne
 }
 
 #[test]
-fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates() {
+fn new_machines_become_a_secure_cluster_that_a_second_join_leaves_alone_and_that_grows() {
     on_machines(4, |machines| {
         let first = &machines[0];
         let page = include_str!("../../../docs/get-started/cluster.md");
@@ -372,7 +372,7 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
         let former_certificate = machines[1].ok(certificate);
         let former_process = machines[1].ok(process);
         run(first, &format!("{join} --yes"));
-        assert_ne!(machines[1].ok(certificate), former_certificate);
+        assert_eq!(machines[1].ok(certificate), former_certificate);
         assert_eq!(machines[1].ok(process), former_process);
 
         first.ok("sed 's/^token = .*/token = \"0123456789abcdef0123\"/' /root/cluster.toml >/root/old.toml");
