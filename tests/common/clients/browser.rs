@@ -120,8 +120,12 @@ impl Browser {
         }
         self.to.write_all(message.to_string().as_bytes()).unwrap();
         self.to.write_all(&[0]).unwrap();
+        // A page that polls causes events forever, so the limit is for the whole call.
+        let began = Instant::now();
         loop {
-            let response = self.from.recv_timeout(TIMEOUT);
+            let response = self
+                .from
+                .recv_timeout(TIMEOUT.saturating_sub(began.elapsed()));
             let mut response = response.unwrap_or_else(|error| panic!("{method}: {error}"));
             if response["id"] == id {
                 return match response["error"].is_null() {
@@ -236,8 +240,12 @@ impl Browser {
     }
 
     /// Saves a screenshot of the whole page in cargo's temporary directory, for people to look at.
+    /// No test checks it, so a run that takes samples leaves it out.
     pub fn screenshot(&mut self, name: &str) {
         use base64::Engine as _;
+        if crate::seed::is_sampled() {
+            return;
+        }
         let shot = json!({ "format": "png", "captureBeyondViewport": true });
         let shot = self.call("Page.captureScreenshot", shot);
         let shot = shot["data"].as_str().unwrap();
