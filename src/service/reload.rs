@@ -117,7 +117,8 @@ impl Configuration {
         let http = self.reload_certificate(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings);
         let mut errors = Vec::from_iter(http.clone().err().into_iter().chain(peers.clone().err()));
-        let (old, new) = (&self.loaded.settings, &loaded.settings);
+        let old = &self.loaded.settings;
+        let new = &loaded.settings;
         let mut needs_restart = old.changes_that_need_a_restart(new);
         if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
             // A node that is still starting uses the secret and certificates of the old settings.

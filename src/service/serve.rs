@@ -133,7 +133,8 @@ impl Lifecycle {
         let url = url.to_owned();
         let app_state = self.app_state.clone();
         tokio::spawn(async move {
-            let (node_to_reload, state_to_update) = (node.clone(), app_state.clone());
+            let node_to_reload = node.clone();
+            let state_to_update = app_state.clone();
             let errors = blocking(move || {
                 let errors = configuration.reload(Some(&node_to_reload), &state_to_update);
                 telemetry::flush_unless_stuck();

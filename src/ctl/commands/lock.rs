@@ -101,7 +101,8 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
 }
 
 fn acquire(client: &Client, options: &LockOptions) -> Result<Lock, CtlError> {
-    let (name, library) = (&options.name, client.library());
+    let name = &options.name;
+    let library = client.library();
     let wait = options.wait.map_or(Duration::MAX, Duration::from_secs);
     let lock =
         library.try_lock_with_notice(name, options.ttl(), wait, || report_holder(client, name));

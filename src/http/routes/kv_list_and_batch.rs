@@ -124,7 +124,8 @@ pub(crate) async fn batch(
         _ => 0,
     };
     if let Some(prefix) = prefix.filter(|_| deleted > 0) {
-        let (client, index) = (caller.name(), written.index);
+        let client = caller.name();
+        let index = written.index;
         tracing::info!(
             target: "aspen::http::keys",
             MESSAGE_ID = events::PREFIX_DELETED,

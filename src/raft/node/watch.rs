@@ -86,7 +86,8 @@ impl Node {
     /// Fails if this node is cut off from its cluster or removed. Without this check, a watcher could not
     /// tell such a node from keys that never change.
     pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
-        let (node, recent) = (&self.0, Consistency::Bounded(MAX_LAG));
+        let node = &self.0;
+        let recent = Consistency::Bounded(MAX_LAG);
         match node.router.confirmation(recent) {
             // Check with a read, because many watchers ask at once, and reads share their confirmation
             // rounds.

@@ -75,7 +75,8 @@ pub(in crate::service) fn require_fit_for_restart(
         key: Some(key.to_owned()),
         message,
     };
-    let (own, node) = (&running.node, &newer.settings.node);
+    let own = &running.node;
+    let node = &newer.settings.node;
     let dir = node.data_dir.display();
     let mut problems = Vec::new();
     if own.data_dir != node.data_dir && !durable::is_same_dir(&own.data_dir, &node.data_dir) {

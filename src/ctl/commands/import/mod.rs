@@ -252,7 +252,8 @@ fn report(
     name: &Path,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let (name, prefix) = (name.display(), &options.prefix);
+    let name = name.display();
+    let prefix = &options.prefix;
     let mut text = format!("{} imported", output::keys(tally.imported));
     let mut object = json!({ "imported": tally.imported });
     if options.missing_only {

@@ -106,7 +106,8 @@ pub(super) fn read(
         let file = path.clone();
         steps.push(FileStep::Configure { file, settings });
     }
-    let (id_path, id_text) = (id_file::path(&path), id_file::text(decision.id, has_joined));
+    let id_path = id_file::path(&path);
+    let id_text = id_file::text(decision.id, has_joined);
     if is_template && read_text(&id_path).as_ref() != Some(&id_text) {
         let purpose = format!("Write the node's ID to {}", id_path.display());
         steps.push(FileStep::write(id_path, id_text, &purpose));
