@@ -1,4 +1,4 @@
-# Three nodes on one host, with a cluster secret, TLS and tokens. docs/operate/without-systemd.md creates the
+# Three nodes on one host, with a cluster secret, TLS and tokens. docs/operate/containers.md creates the
 # files in ./secrets, and has the procedures. The name of this directory is the name of the project.
 
 x-settings: &settings

@@ -22,7 +22,7 @@ printed() {
     /^ *```/ { is_code = !is_code; count += is_code; next }
     /^#/ && !is_code { sub(/^#+ /, ""); is_section = $0 == heading; count = 0 }
     is_section && is_code && (wanted == "" || wanted == count) { print; is_found = 1 }
-    END { exit !is_found }' "$top/docs/operate/without-systemd.md"
+    END { exit !is_found }' "$top/docs/operate/containers.md"
 }
 
 # The page's `docker`. Its call number $broken is not carried out, and exits with $broken_code.

@@ -1,5 +1,5 @@
 //! The container image, with real Podman and Docker Compose. `image.sh` provides an engine, and
-//! `image-scenarios.sh` runs the commands of docs/operate/without-systemd.md as they stand.
+//! `image-scenarios.sh` runs the commands of docs/operate/containers.md as they stand.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! A recorded legacy installation under its operator's own unit. The steps of `docs/migrate/manual.md` run
+//! A recorded legacy installation under its operator's own unit. The steps of `docs/migrate/by-hand.md` run
 //! as they stand.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::packages::artifacts::Kind;
 use crate::packages::host::{HEALTH, Host};
 use crate::packages::quick_starts::put_package;
 
-const MANUAL_STEPS: &str = include_str!("../../docs/migrate/manual.md");
+const MANUAL_STEPS: &str = include_str!("../../docs/migrate/by-hand.md");
 const CLONE: &str = "/root/aspen";
 const DATA: &str = "/var/lib/aspen/data/node-1";
 const UNIT: &str = "/etc/systemd/system/aspen-node.service";

@@ -7,7 +7,7 @@ use crate::config::ConfigError;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
-const MANUAL_STEPS: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
+const MANUAL_STEPS: &str = "/usr/share/doc/aspen/docs/migrate/by-hand.md";
 /// The advice for whatever the packaged unit cannot take over.
 const KEEP_UNIT: &str =
     "A single node can stay in its own unit instead: aspenctl upgrade --keep-unit";
@@ -21,7 +21,7 @@ pub(in crate::ctl) enum Refusal {
     NotRoot,
     #[error(
         "systemd does not run on this machine. For a container or another supervisor, see \
-         /usr/share/doc/aspen/docs/operate/without-systemd.md"
+         /usr/share/doc/aspen/docs/operate/containers.md"
     )]
     NoSystemd,
     #[error("the package aspen is not installed. Install it, or see {MANUAL_STEPS}")]

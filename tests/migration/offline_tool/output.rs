@@ -141,7 +141,7 @@ fn a_dry_run_of_a_nodes_migration_reads_its_raft_log_too() {
     let work = legacy_node();
     std::fs::write(work.join("data/node-1/raft-log.redb"), "no log").unwrap();
     let node = work.join("data/node-1");
-    // Inside the data directory, as in docs/migrate/manual.md.
+    // Inside the data directory, as in docs/migrate/by-hand.md.
     let bare = ["state-machine.redb", "state-machine.db"];
     for (from, [source, target]) in [(&*work, [REDB, SQLITE]), (node.as_path(), bare)] {
         let dry = run(tool(from, source, target).arg("--dry-run"));

@@ -183,7 +183,7 @@ pub(super) fn summary(node: &FoundNode, rollback: Option<String>) -> FactSheet {
     let mut sheet = FactSheet::new(format!("Done. {} serves from SQLite.", node.unit.name));
     summary::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
     let unit = &node.unit.name;
-    let rollback = rollback.unwrap_or("/usr/share/doc/aspen/docs/migrate/manual.md".to_owned());
+    let rollback = rollback.unwrap_or("/usr/share/doc/aspen/docs/migrate/by-hand.md".to_owned());
     let fields = json!({"service": unit, "rollback": rollback});
     sheet.add("rollback", &rollback, fields);
     sheet
