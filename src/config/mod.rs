@@ -18,6 +18,7 @@
 //!   scheduled backup came from.
 //! - `launch` loads the settings of another process, and `translate` those of a legacy node.
 //! - `unit_file` splits the files of a unit into lines, and `unit_credentials` finds its secrets there.
+//! - `service_variables` finds the ID that a unit's variables give its node.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -42,6 +43,7 @@ pub(crate) mod log_filter;
 mod merged;
 mod report;
 pub(crate) mod rewrite;
+pub(crate) mod service_variables;
 pub(crate) mod settings;
 mod sources;
 #[cfg(test)]

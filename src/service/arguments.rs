@@ -1,5 +1,6 @@
 //! The command line of `aspen-node`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Parser;
@@ -8,7 +9,10 @@ use super::start_checks::{check_config, check_legacy_unit};
 use crate::config::settings::Settings;
 use crate::config::{
     self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
+    service_variables,
 };
+use crate::migration::detect::facts::host_evidence::service_of_config;
+use crate::os::own_unit;
 
 /// One node of an Aspen cluster: a Raft key-value store run by systemd.
 ///
@@ -28,8 +32,8 @@ pub struct NodeArguments {
     overrides: Overrides,
     #[command(flatten)]
     legacy_flags: LegacyFlags,
-    /// Print the effective configuration and where each value comes from; fail if it is wrong or
-    /// contradicts the data
+    /// Print the effective configuration and where each value comes from; fail if it is wrong,
+    /// contradicts the data, or names an address on which the node cannot listen
     #[arg(long)]
     pub(crate) check_config: bool,
     /// Check the data directory and print what a start would do, or why it would fail; change
@@ -94,6 +98,17 @@ impl NodeArguments {
             reader: ReadBy::Node,
             stored_id,
         };
-        loader.load(check_legacy_unit::environment())
+        let own = check_legacy_unit::environment();
+        let (loaded, conflicts) = loader.load(own.clone())?;
+        // A check in a shell would otherwise compare the data with an ID that the service does not use.
+        if self.check_config
+            && own_unit::node_service().is_none()
+            && let Some(service) = service_of_config(&loaded)
+        {
+            let mut variables = BTreeMap::from_iter(service_variables::identity_in(&service));
+            variables.extend(own);
+            return loader.load(variables);
+        }
+        Ok((loaded, conflicts))
     }
 }

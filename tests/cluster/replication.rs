@@ -358,7 +358,7 @@ fn the_documented_cluster_works_as_printed() {
         let own = own.replace("id = 1 ", &format!("id = {id} "));
         let config = dir.path().join(format!("{id}.toml"));
         let text = format!("{own}[cluster.initial_members]{members}");
-        std::fs::write(&config, &text).unwrap();
+        std::fs::write(&config, text.replace("10.0.0.", &net)).unwrap();
         let checked = std::process::Command::new(node_program())
             .args(["--check-config", "--config"])
             .arg(&config)
@@ -366,7 +366,6 @@ fn the_documented_cluster_works_as_printed() {
             .env("CREDENTIALS_DIRECTORY", &store)
             .output();
         assert!(checked.as_ref().unwrap().status.success(), "{checked:?}");
-        std::fs::write(&config, text.replace("10.0.0.", &net)).unwrap();
         let data = dir.path().join(id.to_string());
         let node = common::node::bare_node().config(&config);
         let node = node.env("CREDENTIALS_DIRECTORY", &store);

@@ -1,18 +1,20 @@
-//! `aspen-node --check-config`: prints the effective configuration, and checks it against the credentials
-//! and the data that it names. A running node checks less, before each reload.
+//! `aspen-node --check-config`: prints the effective configuration, and checks it against the credentials,
+//! the data and the addresses that it names. A running node checks less, before each reload.
 //!
 //! The comparison is the plan of a start, so it reads only a few records, and the node may be running.
 
-use std::io::{self, ErrorKind, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::io::{ErrorKind, Write as _};
+use std::path::Path;
 
 use super::check_manual_start::data_dir_of_service;
+use super::listeners::{Listener, ports_of_node_in};
 use crate::config::settings::Settings;
 use crate::config::values::Backend;
 use crate::config::{ConfigError, ConfigProblem, LoadedConfig};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::detect;
+use crate::migration::detect::facts::host_evidence::former_data_dir;
 use crate::migration::detect::messages::{self, ExplainedError};
 use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::os::exit::Exit;
@@ -31,7 +33,7 @@ pub(in crate::service) fn run(
     let mut report = loaded.report();
     if let Some((_, dir)) = data_dir_of_service(&loaded) {
         report += &format!(
-            "# Compared with the service's data in {}, but without its variables.\n",
+            "# Compared with the service's data in {}, but without its variables, except for the node's ID.\n",
             dir.display()
         );
         loaded.settings.node.data_dir = dir;
@@ -49,6 +51,31 @@ pub(in crate::service) fn run(
                 "the data in {} is not fully checked, because this user lacks access to it",
                 dir.display()
             )),
+        }
+    }
+    let former_dir = former_data_dir(&loaded);
+    // A member may start empty, so the plan can lack this error.
+    if errors.is_empty()
+        && !may_be_elsewhere
+        && let Some(former_dir) = &former_dir
+        && let Some(problem) = data_left_behind(former_dir, &loaded)
+    {
+        errors.push(ConfigError::Invalid(vec![problem]).into());
+    }
+    // The node may still run in the directory from which its data was copied.
+    let dirs = former_dir.iter().chain([dir]);
+    let own_ports: Option<Vec<_>> = dirs.map(|dir| ports_of_node_in(dir)).collect();
+    let own_ports = own_ports.map(|ports| ports.concat());
+    for listener in Listener::required_by(&loaded.settings) {
+        match listener.why_unusable_after_restart(own_ports.as_deref().unwrap_or_default()) {
+            Some(error) if error.kind() == ErrorKind::AddrInUse && own_ports.is_none() => {
+                warnings.push(format!(
+                    "{} ({}) is in use, and this check cannot tell whether by this node",
+                    listener.address(),
+                    listener.key()
+                ));
+            }
+            error => errors.extend(error.map(|it| listener.start_error(it))),
         }
     }
     if let Some(error) = NodeError::combine(errors) {
@@ -70,43 +97,40 @@ pub(in crate::service) fn require_fit_for_restart(
     running: &Settings,
     newer: &LoadedConfig,
 ) -> Result<(), ConfigError> {
-    let problem = |key: &str, message| ConfigProblem {
-        place: newer.origin(key),
-        key: Some(key.to_owned()),
-        message,
-    };
     let own = &running.node;
     let node = &newer.settings.node;
     let dir = node.data_dir.display();
     let mut problems = Vec::new();
     if own.data_dir != node.data_dir && !durable::is_same_dir(&own.data_dir, &node.data_dir) {
-        let is_meant = durable::exists(&DataDir::new(&node.data_dir).start_empty());
-        if !durable::has_node_data(&node.data_dir) && !is_meant {
-            let message = format!(
-                "found {dir}, which has no data; stop the node to move its data there from {}",
-                own.data_dir.display()
-            );
-            problems.push(problem("node.data_dir", message));
-        }
+        problems.extend(data_left_behind(&own.data_dir, newer));
     } else {
         if node.id != own.id {
             let message = format!(
                 "found {}, but the data in {dir} belongs to node {1}; set node.id = {1}",
                 node.id, own.id
             );
-            problems.push(problem("node.id", message));
+            problems.push(problem(newer, "node.id", message));
         }
         if newer.settings.cluster.storage_backend == Backend::Redb
             && durable::exists(&DataDir::new(&node.data_dir).sqlite())
         {
             let message = format!("found \"redb\", but the data in {dir} is in SQLite");
-            problems.push(problem("cluster.storage_backend", message));
+            problems.push(problem(newer, "cluster.storage_backend", message));
         }
     }
-    let listen = newer.settings.http.listen;
-    if let Some(error) = why_unusable(listen, running) {
-        let message = format!("found {listen}, where this node cannot listen: {error}");
-        problems.push(problem("http.listen", message));
+    let in_use = Listener::required_by(running);
+    let freed = [
+        running.http.listen.port(),
+        running.cluster.peer_listen.port(),
+    ];
+    for listener in Listener::required_by(&newer.settings) {
+        if !in_use.contains(&listener)
+            && let Some(error) = listener.why_unusable_after_restart(&freed)
+        {
+            let address = listener.address();
+            let message = format!("found {address}, where this node cannot listen: {error}");
+            problems.push(problem(newer, listener.key(), message));
+        }
     }
     if problems.is_empty() {
         return Ok(());
@@ -114,27 +138,26 @@ pub(in crate::service) fn require_fit_for_restart(
     Err(ConfigError::Invalid(problems))
 }
 
-/// Why a restart of the node with the settings `running` could not move its API to `address`. A lack of
-/// rights does not count, because the unit may grant more by then.
-fn why_unusable(mut address: SocketAddr, running: &Settings) -> Option<io::Error> {
-    if address == running.http.listen {
+/// The problem of a `config` that takes the node from its data in `former_dir` to an empty directory.
+fn data_left_behind(former_dir: &Path, config: &LoadedConfig) -> Option<ConfigProblem> {
+    let dir = &config.settings.node.data_dir;
+    if durable::has_node_data(dir) || durable::exists(&DataDir::new(dir).start_empty()) {
         return None;
     }
-    // The restart frees these ports.
-    if [
-        running.http.listen.port(),
-        running.cluster.peer_listen.port(),
-    ]
-    .contains(&address.port())
-    {
-        address.set_port(0);
+    let message = format!(
+        "found {}, which has no data; stop the node to move its data there from {}",
+        dir.display(),
+        former_dir.display()
+    );
+    Some(problem(config, "node.data_dir", message))
+}
+
+fn problem(config: &LoadedConfig, key: &str, message: String) -> ConfigProblem {
+    ConfigProblem {
+        place: config.origin(key),
+        key: Some(key.to_owned()),
+        message,
     }
-    let error = TcpListener::bind(address).err()?;
-    matches!(
-        error.kind(),
-        ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable
-    )
-    .then_some(error)
 }
 
 fn start_errors(loaded: &LoadedConfig) -> Vec<ExplainedError> {

@@ -2,11 +2,11 @@
 //! the steps before these checks, it tries whether they would succeed.
 
 use std::io::Write as _;
-use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use nix::unistd::{AccessFlags, access};
 
+use super::listeners::Listener;
 use crate::config::LoadedConfig;
 use crate::fs::durable;
 use crate::fs::lock::{self, LockError};
@@ -112,20 +112,16 @@ pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) 
         return (plan, errors);
     }
     let (plan, mut errors) = super::run(loaded, PlanCaller::DryRun, Arc::default());
-    let address = settings.http.listen;
-    let listen = try_port(address).map(|source| NodeError::Listen { address, source });
-    errors.splice(0..0, try_lock(&dir).into_iter().chain(listen));
-    let cluster = &settings.cluster;
-    if cluster.join || cluster.initial_members.len() > 1 {
-        let address = cluster.peer_listen;
-        let listen = try_port(address).map(|source| StartError::Listen { address, source });
-        errors.extend(listen.map(NodeError::from));
+    for listener in Listener::required_by(settings) {
+        let error = listener.why_unusable().map(|it| listener.start_error(it));
+        // A start opens the API before it looks at the data, and listens for peers afterwards.
+        match listener {
+            Listener::Api(_) => errors = error.into_iter().chain(errors).collect(),
+            Listener::Peers(_) => errors.extend(error),
+        }
     }
+    errors.splice(0..0, try_lock(&dir));
     (plan, errors)
-}
-
-fn try_port(address: SocketAddr) -> Option<std::io::Error> {
-    TcpListener::bind(address).err()
 }
 
 /// Fails if this user could not open the lock file, or could not create it and its directory.

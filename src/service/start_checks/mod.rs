@@ -9,12 +9,14 @@
 //! - `check_config` prints the configuration, and compares it with the data.
 //! - `check_legacy_unit`: the first start in a legacy unit, whose program the package has replaced.
 //! - `check_manual_start`: a manual start that would miss the service's data.
+//! - `listeners` tries the addresses, for the dry run, the check and a reload.
 
 pub(super) mod check_config;
 pub(super) mod check_legacy_unit;
 pub(super) mod check_manual_start;
 pub(super) mod dry_run;
 pub(super) mod dry_run_result;
+mod listeners;
 
 use std::io::ErrorKind;
 use std::sync::Arc;

@@ -143,7 +143,11 @@ fn one_refusal_has_the_lines_for_an_open_port_for_the_peers_and_for_a_secret() {
             "echo '{lines}' >>node-1.toml; echo {} >cluster.secret",
             read::sha256(&installation.config(1))
         ));
-        let checked = launch().arguments(["--check-config"]).start().end();
+        // This machine lacks the suggested addresses.
+        let check = launch()
+            .env("ASPEN_HTTP__LISTEN", "0.0.0.0:0")
+            .env("ASPEN_CLUSTER__PEER_LISTEN", "0.0.0.0:0");
+        let checked = check.arguments(["--check-config"]).start().end();
         assert_eq!(checked.code(), Some(0), "{checked:?}");
     }
 }

@@ -1,6 +1,7 @@
 //! What a start accepts and refuses: its configuration, and the files that it finds.
 
 mod certificates;
+mod check_config;
 mod cluster_record;
 mod configuration;
 mod legacy_settings;

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use procfs::net::TcpState;
-use procfs::process::{FDTarget, Process, all_processes};
+use procfs::process::{Process, all_processes};
 
 use super::wrapper;
 use crate::config::launch::Launch;
 use crate::ctl::host::systemd::running::launch_of;
 use crate::fs::{durable, names};
+use crate::os::open_files::OpenFiles;
 
 /// Programs that stay between systemd and a node only to start it. Any other may be a supervisor, whose
 /// unit runs more than this node.
@@ -57,15 +57,8 @@ impl NodeProcess {
     }
 
     fn of(process: &Process) -> Option<Self> {
-        let mut paths = Vec::new();
-        let mut sockets = Vec::new();
-        for descriptor in process.fd().ok()?.flatten() {
-            match descriptor.target {
-                FDTarget::Path(path) => paths.push(path),
-                FDTarget::Socket(inode) => sockets.push(inode),
-                _ => {}
-            }
-        }
+        let open = OpenFiles::of(process)?;
+        let paths = &open.paths;
         let with_name = |name: &str| paths.iter().find(|path| path.ends_with(name));
         let lock = with_name(names::LOCK);
         let data_dir = lock.or(with_name(names::LEGACY_METADATA))?.parent()?;
@@ -79,7 +72,7 @@ impl NodeProcess {
             data_dir: data_dir.to_owned(),
             is_legacy: lock.is_none(),
             open_files: in_dir.map(|name| name.display().to_string()).collect(),
-            listens_on: listening(process, &sockets),
+            listens_on: open.listening(process),
             has_own_network: network_of(process)
                 != Process::myself().ok().as_ref().and_then(network_of),
             unit: unit_of(process),
@@ -125,17 +118,6 @@ impl NodeProcess {
                 .any(|name| program.ends_with(Path::new(name)))
         })
     }
-}
-
-/// The addresses of those `sockets` that listen.
-fn listening(process: &Process, sockets: &[u64]) -> Vec<SocketAddr> {
-    let entries = [process.tcp(), process.tcp6()]
-        .into_iter()
-        .flatten()
-        .flatten();
-    let own =
-        entries.filter(|entry| entry.state == TcpState::Listen && sockets.contains(&entry.inode));
-    own.map(|entry| entry.local_address).collect()
 }
 
 fn network_of(process: &Process) -> Option<u64> {

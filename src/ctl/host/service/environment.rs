@@ -12,6 +12,7 @@ use procfs::process::Process;
 
 use super::PackagedService;
 use crate::config::launch::Launch;
+use crate::config::service_variables::{DEFAULT_ENVIRONMENT_FILE, assignments_in};
 use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
 use crate::ctl::host::read_text;
 use crate::ctl::host::systemd::{self, UnitFacts, running};
@@ -86,8 +87,7 @@ fn launch_of(name: &str) -> Launch {
     }
     let unit = UnitFacts::if_available(name).unwrap_or_else(|| {
         let mut unit = UnitFacts::default();
-        unit.environment_files
-            .push("/etc/default/aspen-node".into());
+        unit.environment_files.push(DEFAULT_ENVIRONMENT_FILE.into());
         unit
     });
     if unit.is_up()
@@ -126,55 +126,4 @@ fn variables_of(launch: &Launch) -> BTreeMap<String, String> {
         *file = launch.absolute(Path::new(file)).display().to_string();
     }
     variables
-}
-
-/// The variables of an environment file. As in systemd, a line with an invalid name is dropped, such as one
-/// that begins with `export`, and `#` after a value is no comment.
-fn assignments_in(text: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    let mut lines = text.split(['\n', '\r']);
-    while let Some(line) = lines.next() {
-        let Some((name, value)) = line.split_once('=') else {
-            continue;
-        };
-        let name = name.trim_ascii();
-        if !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
-            continue;
-        }
-        let mut value = value.to_owned();
-        while value.ends_with('\\')
-            && let Some(next) = lines.next()
-        {
-            value.pop();
-            value.push_str(next);
-        }
-        let value = value.trim_ascii();
-        let value = match shlex::split(value) {
-            Some(parts) if value.starts_with(['"', '\'']) => parts.concat(),
-            _ => value.to_owned(),
-        };
-        found.push((name.to_owned(), value));
-    }
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_environment_file_is_read_as_systemd_reads_it() {
-        for (text, expected) in [
-            ("A=b=c", Some("b=c")),
-            (" A = b c \r\n", Some("b c")),
-            ("A=\"b \\\"c\"", Some("b \"c")),
-            ("A='$b'", Some("$b")),
-            ("A=b\\\nc", Some("bc")),
-            ("A=b # c", Some("b # c")),
-            ("#A=b\n;A=b\nexport A=b\nA\n", None),
-        ] {
-            let expected = expected.map(|value| ("A".to_owned(), value.to_owned()));
-            assert_eq!(assignments_in(text), Vec::from_iter(expected), "{text}");
-        }
-    }
 }

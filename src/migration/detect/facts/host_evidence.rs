@@ -126,6 +126,14 @@ impl HostEvidence {
     }
 }
 
+/// The directory in which the node with `config` has last run, if that is another one and still has data.
+pub(crate) fn former_data_dir(config: &LoadedConfig) -> Option<PathBuf> {
+    let of_config = service_of_config(config);
+    let unit = own_unit::node_service().or(of_config.as_deref());
+    let evidence = HostEvidence::in_unit(config, unit);
+    evidence.former_dir.filter(|_| evidence.former_dir_has_data)
+}
+
 fn drop_in(unit: &str, file: &str) -> PathBuf {
     format!("{LOCAL_UNITS}/{unit}.service.d/{file}").into()
 }
@@ -147,7 +155,7 @@ fn is_packaged(unit: &str) -> bool {
 }
 
 /// The packaged service that has this configuration, unless the node was given another data directory.
-fn service_of_config(config: &LoadedConfig) -> Option<String> {
+pub(crate) fn service_of_config(config: &LoadedConfig) -> Option<String> {
     if overrides_data_dir(config) {
         return None;
     }
