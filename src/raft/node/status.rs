@@ -219,6 +219,9 @@ impl Node {
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
+        // A node with `cluster.join` dials nobody, so no member fences it. Its cluster record tells.
+        let was_member =
+            own_membership == "barred" || !node.options.predecessors.clusters.is_empty();
         let level = self.0.context.state_machine.applied().feature_level;
         let failures = node.context.peers.failures();
         RaftStatus {
@@ -231,7 +234,7 @@ impl Node {
             role: if lost_majority {
                 // openraft still calls this node the leader, but it has no majority.
                 role(ServerState::Candidate)
-            } else if own_membership == "barred" && metrics.membership_config.log_id().is_none() {
+            } else if was_member && metrics.membership_config.log_id().is_none() {
                 // openraft calls every node without data a learner, also a voter that has lost its disk.
                 role(ServerState::Follower)
             } else {

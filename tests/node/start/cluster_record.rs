@@ -7,7 +7,7 @@ use std::process::Command;
 use common::client::{put, value};
 use common::disk::{Disk, is_root};
 use common::fixture::{Scratch, quick_scratch};
-use common::node::{Launch, bare_node, node_on};
+use common::node::{Launch, bare_node, get, node_on};
 use common::{ctl_ok, listing};
 use nix::sys::signal::Signal;
 
@@ -235,4 +235,18 @@ fn a_corrupt_record_still_refuses_an_empty_start_and_is_written_again() {
             .unwrap()
             .contains("cluster_id")
     );
+}
+
+#[test]
+fn a_joined_member_that_has_lost_its_disk_does_not_call_itself_a_learner() {
+    let machine = Machine::new();
+    machine.launch().start().ready_then_stop();
+    machine.swap("lost", None);
+    let joined = machine.launch().env("ASPEN_CLUSTER__JOIN", "true");
+    let mut node = joined
+        .env("ASPEN_CLUSTER__PEER_LISTEN", "127.0.0.1:0")
+        .start();
+    let status = get(node.ready(), "/status").json();
+    assert_eq!(status["membership"], "joining");
+    assert_eq!(status["role"], "follower");
 }
