@@ -211,6 +211,11 @@ pub(crate) fn read_own(
         warnings.extend(validity_warning(certificate, &own, now));
         warnings.extend(authority_warning(certificate, &own));
     }
+    let issuers = chain
+        .iter()
+        .skip(1)
+        .flat_map(|der| Certificate::from_der(der));
+    warnings.extend(issuers.filter_map(|issuer| early_issuer_warning(certificate, &issuer, now)));
     let private = read_key(key, settings.key)?;
     let signer = crypto_provider()
         .key_provider
@@ -393,6 +398,18 @@ fn authority_warning(path: &Path, own: &Certificate) -> Option<String> {
         format!(
             "The certificate in {path} is that of an authority: many clients refuse it; make one \
              with basicConstraints = CA:false"
+        )
+    })
+}
+
+/// A warning if a CA in the chain is not valid yet. Not all clients check the dates of a CA that they trust.
+fn early_issuer_warning(path: &Path, issuer: &Certificate, now: SystemTime) -> Option<String> {
+    let from = issuer.tbs_certificate().validity().not_before;
+    (now < from.to_system_time()).then(|| {
+        format!(
+            "A CA in the chain in {} is not valid before {from}: many clients refuse the certificate; \
+             check the clock here, and on the machine that has made the CA",
+            path.display()
         )
     })
 }

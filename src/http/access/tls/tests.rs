@@ -63,6 +63,17 @@ fn a_good_certificate_and_key_are_used_without_a_warning() {
 }
 
 #[test]
+fn a_ca_in_the_chain_that_is_not_valid_yet_is_named() {
+    let files = Files::of(2020, 4000);
+    let chain = [&files, &Files::of(3000, 4000)]
+        .map(|it| std::fs::read_to_string(it.certificate()).unwrap());
+    std::fs::write(files.certificate(), chain.concat()).unwrap();
+    let warnings = files.load().unwrap().concat();
+    assert!(warnings.starts_with("A CA in the chain"), "{warnings}");
+    assert!(warnings.contains("not valid before 3000"), "{warnings}");
+}
+
+#[test]
 fn a_bad_file_is_reported_with_its_name_and_its_key() {
     let files = Files::of(2020, 4000);
     std::fs::write(files.certificate(), "nonsense").unwrap();
