@@ -17,7 +17,7 @@ use toml_edit::{Document, Item, TableLike};
 use super::keys::keys_and_defaults::SettingKind;
 use super::keys::value_types::Raw;
 use super::values::Secret;
-use crate::input::{address, encoding, words};
+use crate::input::{address, encoding, invisible, words};
 
 const NEWER_KEY: &str = "#:";
 const KEYS: [&str; 12] = [
@@ -106,8 +106,9 @@ impl ClusterFile {
             let start = error.span().map_or(text.len(), |span| span.start);
             let line = text.get(..start).unwrap_or(&text).matches('\n').count() + 1;
             format!(
-                "line {line} is not valid TOML: {}",
-                error.message().replace('\n', ", ")
+                "line {line} is not valid TOML: {}{}",
+                error.message().replace('\n', ", "),
+                invisible::hint_for_line(&text, start)
             )
         })?;
         let items = named_items(document.as_table(), &KEYS)?;
@@ -504,6 +505,7 @@ mod tests {
             ("admin_token =", "admin_tokn =", "admin_tokn"),
             (SECRET, "0123456789", "secret must be"),
             ("ca_key =", "# ca_key =", "both"),
+            ("ca_key =", "ca_key =\u{a0}", "U+00A0"),
             ("\"AQID\"", "\"AQ!\"", "ca_certificate is corrupt"),
             ("db1:7000", "db1", "peer of member 1"),
             ("[::1]:7000", "DB1:7000", "named twice"),

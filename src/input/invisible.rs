@@ -40,6 +40,23 @@ impl fmt::Display for Invisible {
     }
 }
 
+/// A clause for the message about a syntax error at `offset` in `text`; empty unless that line has an
+/// invisible character beyond ASCII. A parser reports a no-break space as some other mistake.
+pub(crate) fn hint_for_line(text: &str, offset: usize) -> String {
+    let (before, after) = text.split_at_checked(offset).unwrap_or_default();
+    let before = before.trim_start_matches('\u{feff}').chars().rev();
+    let is_in_line = |c: &char| *c != '\n';
+    let mut line = after
+        .chars()
+        .take_while(is_in_line)
+        .chain(before.take_while(is_in_line));
+    let found = line.find(|c| !c.is_ascii() && is_invisible(*c));
+    found.map_or_else(String::new, |character| {
+        let place = "contains";
+        format!("; the line {}", Invisible { character, place })
+    })
+}
+
 /// Whether `c` is a control character, white space other than the plain space, or a character that
 /// Unicode does not render (`Default_Ignorable_Code_Point` in
 /// <https://www.unicode.org/Public/UCD/latest/ucd/DerivedCoreProperties.txt>).

@@ -11,7 +11,7 @@ use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::legacy;
 use crate::config::{ConfigError, legacy_unit};
 use crate::fs::durable;
-use crate::input::{encoding, path, standard_stream};
+use crate::input::{encoding, invisible, path, standard_stream};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -95,6 +95,7 @@ impl ConfigSource {
                 {
                     message.push_str(&format!(" {}", one_line(key)));
                 }
+                message += &invisible::hint_for_line(text, start);
                 source.refuse(&lines.locate(start), None, message);
             }
         }

@@ -97,6 +97,7 @@ fn a_value_with_two_meanings_is_refused_with_the_cause() {
         ("http.max_connections = 1.000", "expected an integer"),
         ("raft.log_keep = '1.500MB'", "separator of thousands"),
         ("cluster.join = True", "not valid TOML"),
+        ("node.id =\u{a0}2", "U+00A0"),
         ("node.data_dir = /srv/aspen", "not valid TOML"),
         ("node.data_dir = “/srv/aspen”", "not valid TOML"),
         ("raft.compare_seconds = '1M'", "minutes or months"),
