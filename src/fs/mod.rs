@@ -22,6 +22,16 @@
 //!
 //! - A data file is a regular file. A symbolic link in its place is refused, not followed.
 //! - A data file that root creates belongs to the owner of the directory, if root may change owners.
+//!
+//! NFS and FUSE file systems can lack features that this module relies on:
+//!
+//! - If mounts do not share locks, as on NFS with `nolock`, a second node can start. The first exits within a
+//!   second, but both may have written. If both have the same PID, as in two containers, neither exits.
+//! - Without `RENAME_NOREPLACE` or an exchange of two names, a name is checked just before the rename. A file
+//!   that another program puts there in between is replaced, and a database that gets page checksums leaves
+//!   no backup.
+//! - Without file leases, a compaction misses a program that has opened the database but not read it yet, if
+//!   the node cannot see that process.
 
 pub(crate) mod attributes_and_quota;
 pub(crate) mod directory_handle;

@@ -3,6 +3,9 @@
 //! Dropping the file's whole cache would achieve that, but a serving node would then have to wait for the
 //! disk. So the cached pages are compared with the disk piece by piece, and only a piece that differs is
 //! dropped. A race with a writer drops a piece needlessly, which does no harm.
+//!
+//! A scrub still reads SQLite's write-ahead log through the page cache, and the whole state machine on a file
+//! system without direct I/O.
 
 use std::fs::File;
 use std::io::IoSliceMut;

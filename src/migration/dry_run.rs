@@ -1,5 +1,9 @@
 //! The dry run of a plan: makes the checks that its steps would make (checksums, disk space and
 //! permissions), without running the steps. It writes nothing.
+//!
+//! A dry run cannot find what only other nodes know, such as that they belong to another cluster. It skips
+//! the data if a killed `sqlite3` has left a transaction open in it; a start rolls that transaction back,
+//! even if the start is then refused.
 
 use std::path::{Path, PathBuf};
 

@@ -5,6 +5,9 @@
 //! its *position*. A program that does not know this record, such as a legacy node, applies entries
 //! without updating it. The two positions then differ, which means that the checksum is outdated, not
 //! that the file is corrupt. `docs/internals/formats.md` has the encoding.
+//!
+//! If a file has no valid checksum, a scrub computes a new one from the rows as they are. On SQLite, a value
+//! that was corrupted before then is found only when members compare their data.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 

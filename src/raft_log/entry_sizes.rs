@@ -1,5 +1,7 @@
 //! Estimates the size in bytes of the entries from any index to the end of the log. It keeps a
 //! running total (a `Point`) at regular intervals, and interpolates between these points.
+//!
+//! The first purge after a start reads the whole log to measure its entries, while the node serves.
 
 use std::collections::VecDeque;
 use std::ops::Range;

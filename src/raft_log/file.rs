@@ -4,6 +4,9 @@
 //! and does not save the state of the page allocator. The price is that redb must read the whole file
 //! at a start after a kill, which takes 0.2 to 0.5 s per 300 MB. Once the log is [long](LONG_BYTES),
 //! each commit saves that state with a second fdatasync, and such a start reads next to nothing.
+//!
+//! A purge rewrites the page with the oldest remaining entries. If that page was corrupted since the last
+//! scrub, it gets a valid checksum.
 
 use std::fs::File;
 use std::io;

@@ -35,6 +35,8 @@
 //!   distinguished from a WAL to which nothing was written.)
 //! - The WAL cannot be created, or less than 64 MiB would be free beside it: the log continues
 //!   without a WAL, equally durable but slower.
+//!
+//! Corruption in the last record cannot be distinguished from a write that a power cut has interrupted.
 
 use std::io::{self, Read as _};
 use std::path::Path;

@@ -6,6 +6,9 @@
 //! 3. The backend stops applying, lets the copy catch up a last time, and syncs it.
 //! 4. One rename replaces the file. Both files hold the same state, so a crash is safe at any point.
 //!    The next start removes whichever has the temporary name.
+//!
+//! A compaction makes a copy because `VACUUM` would block writes, redb's `compact` would block reads too, and
+//! `auto_vacuum` cannot be switched on in an existing file.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};

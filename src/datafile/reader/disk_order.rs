@@ -9,6 +9,12 @@
 //! Sorting is only an optimization. If it fails (corruption, no space, or rows that the backend reads
 //! differently), the backend reads the source in key order. That takes longer, but the backend can
 //! report what is wrong.
+//!
+//! A source with a row of more than 16 MiB is read in key order too.
+//!
+//! Prefetching the leaves in key order would be several times slower than the sort. Filling the copy's table
+//! in file order would scatter neighbouring keys, and SQLite cannot add the index of a primary key
+//! afterwards.
 
 use std::io;
 use std::path::{Path, PathBuf};

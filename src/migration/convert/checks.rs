@@ -1,6 +1,10 @@
 //! Finds the problems that would make the migration fail, before the copy is begun, and reports
 //! them together. These are the checks of one conversion; those of a whole start are in
 //! `service::start_checks`.
+//!
+//! With less free space than about eight times the source, all rows are read once more to measure the copy.
+//! The space for a copy in redb assumes sparse files. Without them the conversion may need twice as much; it
+//! then fails, and changes nothing.
 
 mod copy_size;
 #[cfg(test)]

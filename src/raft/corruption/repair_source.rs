@@ -4,6 +4,9 @@
 //! The state machine has just passed the first part, so corruption that is found here loses no data. The
 //! node stops relying on the corrupt entries or the corrupt backup. If a repair is then impossible, the
 //! node reports that until the next backup.
+//!
+//! If an entry is corrupt, the node purges the log up to its last backup or, if later entries are corrupt, to
+//! its end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

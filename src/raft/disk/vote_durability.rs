@@ -6,6 +6,9 @@
 //! So a node neither requests nor grants a pre-vote while its vote is [in flight](Votes::is_in_flight).
 //! A new election then needs a quorum of nodes whose votes the last candidate has already counted. This
 //! adapts to any sync time, and does not delay nodes with healthy disks.
+//!
+//! A voter cannot save time by voting at the pre-vote, because openraft fails on a vote for itself in a term
+//! that it has not reached.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,10 @@
 //! node that is configured for peers listens for them, and is fenced if a node of another cluster lists
 //! it as a member. While the node holds no key, it also waits briefly for such a connection before it
 //! serves clients.
+//!
+//! If no member can connect, the node serves as a new single node until one does. If its configuration has no
+//! setting for peers, it does not listen for them at all. The node does not note in its configuration that
+//! its cluster has grown, because a tool that manages that file would remove the note.
 
 use std::time::Duration;
 

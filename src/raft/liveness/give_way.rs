@@ -12,6 +12,9 @@
 //! openraft's `quorum_loss_probe_interval` would also handle a leader without a majority. It is not used,
 //! because such a leader falls silent as soon as its lease ends. A pause of half an election timeout would
 //! then cost an election.
+//!
+//! After a transfer, the old leader leaves the next election to the others for a while. So does a node whose
+//! disk is full or very slow, since a full disk can be fast enough to win every election.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -12,6 +12,9 @@
 //!
 //! The leader's end runs in openraft's task, not in a task of its own. So once openraft drops the
 //! stream, no further append is taken from the input, and the next attempt gets the remaining ones.
+//!
+//! The window limits what a member can receive in the time of one round trip and two syncs. Under a greater
+//! load the member falls behind, and reports that.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

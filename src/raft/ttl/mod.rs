@@ -13,6 +13,15 @@
 //!
 //! - A key may expire late, but never early.
 //! - A key expires only through an entry in the log, so the members' data does not depend on their clocks.
+//!
+//! Limits:
+//!
+//! - The leader's timer decides. A restart of that node can delay an expiry by a 64th of the key's age or
+//!   half a second, and a kill by up to 10 s more. If that node first received the key in a snapshot, as a
+//!   new member does, it counts the whole TTL from then.
+//! - Many keys that are due at once are removed only as fast as a batch deletes them.
+//! - The first invariant assumes a correct monotonic clock. If the leader's runs fast, keys expire early by
+//!   the same amount.
 
 pub(crate) mod clock;
 pub(crate) mod expire_keys;

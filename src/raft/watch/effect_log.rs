@@ -4,6 +4,8 @@
 //!
 //! A committed entry has the same effect whenever it is applied. So a saved [`EffectLog`] is never wrong;
 //! it only lacks the entries that were applied after it was saved.
+//!
+//! The saved effects reach back as far as the last 4,000 or so writes that failed or found no key.
 
 use std::collections::VecDeque;
 

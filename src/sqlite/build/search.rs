@@ -10,6 +10,10 @@
 //! - the first entry with each combination of the length of a key and the width of a row ID.
 //!
 //! The searches follow a scan on the same connection, so they need only pages that were just read.
+//!
+//! An entry that a scan reads correctly and a search does not can escape if it is the only one; a scrub
+//! searches for every key. Spare bytes in an entry, which neither a scan nor a search reads, are left to the
+//! loader's tests, which run `integrity_check`.
 
 use std::collections::BTreeSet;
 

@@ -20,6 +20,9 @@
 //! begins with the table's last page. The table is scanned in the same direction, and SQLite's check stays
 //! just behind that scan, so that the disk reads each page once for both. The other tables are small, and
 //! get SQLite's complete check.
+//!
+//! In a file that does not fit into memory, an index entry with needless bytes or columns passes these checks
+//! if it leads to its row.
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};

@@ -5,6 +5,9 @@
 //! state machine, and the value NULL is a tombstone. It is never synced and never reopened: each start
 //! rebuilds it from the Raft log. Only pairs are looked up in the source. The records of idempotent
 //! writes, whose number is bounded, and the TTLs are all copied into the scratch file.
+//!
+//! If the disk loses a write to the scratch file, the node can serve an old value until the switch. The
+//! SQLite copy never reads that file, so the fault cannot reach the migrated data.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};

@@ -18,6 +18,10 @@
 //!   disk should not cause such a failure: free space is checked before a transaction begins.
 //! - Before the backend replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
+//!
+//! A start reads a file of up to 256 MiB from the disk, and trusts the page cache for a larger one, because
+//! reading it all would slow every start after a kill. So a node with a larger file that is killed while a
+//! sync fails may later trust pages that never reached the disk.
 
 mod read_view;
 mod recall;

@@ -9,6 +9,9 @@
 //! is not synced then: routine syncs happen only before the node's own checkpoints. The file alone never
 //! decides that the data is corrupt. If it is wrong or outdated, the only cost is that one start checks
 //! all rows.
+//!
+//! A start can miss a lost write-ahead log if the applied file is lost too, if a power cut has undone that
+//! file's last changes, or if the database alone has no row checksum yet.
 
 use std::fs::File;
 use std::io;

@@ -12,6 +12,10 @@
 //!
 //! Invariant: after such a change the node neither commits nor checkpoints. Both would mix pages of
 //! two states. The next start applies the missing entries from the Raft log, or fails.
+//!
+//! The node notices an overwrite within a second, and reads in that second may be wrong. It misses a copy
+//! that SQLite's shell made after the current write-ahead log began. For redb files, only the next start
+//! checks.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -8,6 +8,9 @@
 //!
 //! An outdated page, as left by a lost write, has a valid checksum. So if the data is corrupt although no
 //! page has failed, any page may be the wrong one. Then all operations fail, even after a restart.
+//!
+//! If a page has failed, the node takes it for the cause of the corruption, and so still uses an outdated
+//! page elsewhere.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};

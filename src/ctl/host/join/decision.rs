@@ -8,6 +8,10 @@
 //! | with a leader | none | joins; it replaces a member at its address only with `--replace` |
 //! | with a leader | of another cluster or a removed member, or fenced, corrupt or stopped | joins empty, with `--replace` |
 //! | without a leader | none, or not its own | is refused |
+//!
+//! A new member's ID is higher than all that the members know. A restore forgets former IDs, but leaves their
+//! addresses in `[cluster.initial_members]`. So `join` also avoids an ID that a member has configured at
+//! another address.
 
 use std::collections::{BTreeMap, BTreeSet};
 

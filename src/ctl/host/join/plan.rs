@@ -2,6 +2,10 @@
 //!
 //! The cluster removes a former member only once its successor runs, so no failure on the machine costs
 //! the cluster a member. The new id and role are recorded first, for a run that has to be repeated.
+//!
+//! A replaced member is told its cluster before it starts: an empty node joins the first cluster that calls,
+//! and after a restore the former cluster still calls. A moved member's address is stored last, because a
+//! leader dials the address in its configuration until it has the new file.
 
 use std::collections::BTreeSet;
 

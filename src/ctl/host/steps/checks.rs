@@ -1,5 +1,7 @@
 //! Holds a node that has started against the plan. A command says "Done" only of the process in the
 //! expected unit, with the expected directory open, and with its own socket on the expected address.
+//!
+//! The number of keys is not compared, since clients may write at once.
 
 use std::fs::File;
 use std::net::SocketAddr;

@@ -6,6 +6,9 @@
 //!
 //! A legacy node changes its files. So the source stays until every member has reported that it has
 //! them. Its record lists the members that have not, for a later run.
+//!
+//! The commands do not compare positions through the API, because a position is final only once its node has
+//! stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read as _, Write};

@@ -1,4 +1,7 @@
 //! What an upgrade does in addition for a member of a legacy cluster.
+//!
+//! The peer addresses are stored last. Until a legacy member has met its cluster once, it recognises the
+//! cluster by the addresses that the legacy release has stored.
 
 use std::collections::BTreeSet;
 

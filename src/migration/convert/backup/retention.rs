@@ -1,4 +1,7 @@
 //! How long backups of a source are kept, and which ones are removed.
+//!
+//! The age of a backup comes from the wall clock, so a wrong clock can make a backup look old enough to
+//! remove.
 
 use std::path::{Path, PathBuf};
 

@@ -5,6 +5,16 @@
 //! rows at each start would be slow, so the records are compared with the Raft log, and all rows are read
 //! only if the log contradicts a record. A contradiction can also have harmless causes, so the row
 //! checksum decides.
+//!
+//! Limits:
+//!
+//! - If corruption raises the last applied index to one that the Raft log has, only `last_writes` can notice.
+//!   If it finds no differing write, the start assumes that a program without checksums has written to the
+//!   file, and reports nothing. Only a comparison of the members then finds rows that differ.
+//! - `aspenctl verify` does not compare the state machine with the Raft log. If the last applied entry is
+//!   corrupt, the command may report only that the file has no checksums.
+//! - A corrupt feature level can look like that of a later release. If the node has never run one, `aspenctl
+//!   repair` fixes it.
 
 use std::os::unix::fs::FileExt as _;
 

@@ -1,4 +1,7 @@
 //! The refusals of a node without a state machine: where its data may be, and how to get it back.
+//!
+//! A message may recommend a restore from a state machine whose rows were not read. If they are corrupt too,
+//! `aspenctl restore` says so and changes nothing.
 
 use std::io::ErrorKind;
 use std::path::Path;

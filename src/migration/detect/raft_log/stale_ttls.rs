@@ -4,6 +4,8 @@
 //! so its put leaves the key's old TTL in place, and that TTL would later remove an acknowledged value.
 //! The legacy program's Raft log says which keys it wrote. Where that log was purged, every TTL that may
 //! be affected counts as stale: a key that lives too long is better than a key that is lost.
+//!
+//! If the legacy program's Raft log is gone, no TTL counts as stale.
 
 use std::collections::BTreeSet;
 

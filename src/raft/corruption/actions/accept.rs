@@ -7,6 +7,10 @@
 //! 3. The other members, which are corrupt, repair themselves from this node, and so get the mark.
 //! 4. Each member that has the mark purges its log up to the marked index. A member that joins later then
 //!    gets a snapshot instead of those entries, because replaying them would bring the old rows back.
+//!
+//! The mark is in the state machine and not in a log entry, because a corrupt node may be unable to apply an
+//! entry. The row checksum does not cover the mark. If corruption raises it, the node purges its log up to
+//! there, so a repair needs a later backup.
 
 use std::sync::Arc;
 use std::time::Duration;

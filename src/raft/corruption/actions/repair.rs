@@ -14,6 +14,8 @@
 //!
 //! Making a copy puts load on an intact member. So if a problem on this node delays the installation, the
 //! copy is kept and not fetched again. At most [`MAX_COPIES`] copies are fetched in a day.
+//!
+//! The repair bypasses openraft, which would not install a snapshot of entries that the node already has.
 
 use std::collections::VecDeque;
 use std::io;
