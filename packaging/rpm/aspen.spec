@@ -1,6 +1,9 @@
 # Run by packaging/build, which has built and staged everything below %%{staged}; the version comes
 # from there too. The scriptlets are written out instead of made by systemd's macros: Debian's rpm
 # has none of them, and a package should come out the same wherever it is built.
+# rpm refuses this package if a legacy package of another name has one of its files that is not in
+# shared_files, such as a man page; `rpm -i --replacefiles` installs it then. After an installation
+# with `rpm --noscripts`, the shared files are missing.
 # packaging/build has also stripped and compressed what is to be: Debian's rpm does neither.
 %global __os_install_post %{nil}
 %global debug_package %{nil}

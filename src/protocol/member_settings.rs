@@ -3,6 +3,9 @@
 //! No token leaves its node. A member that asks for [`TokenFingerprints`] sends a new random key each
 //! time. So a response shows only whether tokens are equal; a fingerprint cannot be looked up in a
 //! table or replayed.
+//!
+//! A peer can still test guesses against a fingerprint, so a weak token that was chosen manually is not safe
+//! from the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,7 @@
 //! The summary that a backup stores of its own contents, so that a later check notices any change.
+//!
+//! No checksum covers a backup's time, its records of migrations, the file's header or the unused bytes of a
+//! page.
 
 use std::collections::BTreeMap;
 

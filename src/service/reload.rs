@@ -1,5 +1,8 @@
 //! Applies a newer configuration to a running node. All of this reads files, so it must not run on
 //! the event loop.
+//!
+//! If `http.listen` or `http.insecure` has changed, or TLS was turned on or off, a reload still applies the
+//! tokens, but the certificate waits for the restart.
 
 use std::mem::discriminant;
 use std::path::PathBuf;

@@ -5,7 +5,8 @@ both. It leaves alone what it has inherited through a fork, because closing a co
 would take it out of the parent's event loop too.
 
 A request takes many turns of an event loop, and a loop that ends cancels every task.
-So threads renew and release locks, with the connections of a `BlockingCluster`.
+So threads renew and release locks, with the connections of a `BlockingCluster`. Other
+calls can fail with `Unavailable` if every turn of their loop blocks for a second.
 """
 
 import asyncio

@@ -23,7 +23,7 @@ MAX_STORED_BYTES = ESCAPED * (3 << 30)
 # A history has up to 160,000 changes, with 4 strings and about 35 other bytes each.
 MAX_SYNTAX_BYTES = 8 << 20
 MAX_STRINGS = 1_000_000
-# Keys of legacy data can be listed up to about 16 KiB.
+# For the key at which a page ends. A node takes no URL of more than 16 KiB.
 MAX_KEY_BYTES = 64 << 10
 
 INDEX = re.compile("[0-9]{1,20}")

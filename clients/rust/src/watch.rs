@@ -5,6 +5,9 @@
 //!
 //! A node whose disk is put back uses its indexes again, for other writes. So after an interruption,
 //! a watch asks once more for the last write that it has fetched, and for what has followed it.
+//!
+//! That check is impossible if the watch has had no change since its start, or if the node's history no
+//! longer reaches back to its last change.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -4,6 +4,10 @@
 //! the best informed node that answers: the leader, else one that knows a leader, else any member.
 //! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
 //! node that is not a member, because such a node's list of members is out of date.
+//!
+//! A second cluster, as after a restore, is found only among the nodes that this machine's configuration or
+//! record of members names, and that accept its token. A member whose API listens on loopback on another
+//! machine cannot be reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,7 @@
 //! A backup on its way from or to a stream. SQLite reads only files, and a backup is verified
 //! before it is passed on, so it rests in a temporary file.
+//!
+//! After a kill or a power cut, that file stays in `$TMPDIR`.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Seek as _, Write as _};

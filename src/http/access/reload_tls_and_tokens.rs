@@ -1,4 +1,7 @@
 //! The protection of the API, which can change while the node serves: TLS, tokens, limits.
+//!
+//! A reload that takes a permission away ends watches, but no other running request, such as the download of
+//! a backup.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,5 +1,8 @@
 //! `/api/watch`: the changes of keys, as a long poll or as server-sent events. Also a client's
 //! turn at a lock.
+//!
+//! A node that is cut off from its cluster needs up to 20 s to tell its watchers. If no node serves, the
+//! examples for HAProxy and Caddy answer 503 themselves, which closes an `EventSource`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -9,6 +9,8 @@
 //!
 //! On their socket, the holder sends the milliseconds until each new deadline. The keeper sends the
 //! command's process ID or a negative `errno`, and later the command's wait status.
+//!
+//! If the holder and the keeper get SIGKILL at the same time, only the command's main process dies with them.
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::io::{self, ErrorKind, Read as _, Write as _};

@@ -1,5 +1,8 @@
 //! Runs scrubs, one at a time and throttled, and keeps the result of the last one. A scrub checks all data
 //! of the state machine, and then the log and the local backup (`repair_source`).
+//!
+//! No scrub is scheduled in the first hour after a start. So a node that restarts more often than hourly, and
+//! makes no backups, never checks all its data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! The addresses of the nodes' APIs, as the nodes advertise them in handshakes. They are not stored.
+//!
+//! So after a restart, a node does not know the address of a member until it meets that member again.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

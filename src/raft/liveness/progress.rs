@@ -4,6 +4,12 @@
 //!
 //! A heartbeat needs no disk, so it shows only that a member is reachable. What a member can store is
 //! known from its [`Report`].
+//!
+//! A leader whose disk is full gives way at once only to a member with twice its reserve free. Followers with
+//! less than that replace it after about 40 s (`replace_leader`).
+//!
+//! A member whose syncs take seconds needs about a minute to start or to join, and can report other members
+//! as unreachable meanwhile. Its linearizable reads wait for its syncs, and can time out.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

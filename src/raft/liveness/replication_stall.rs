@@ -11,6 +11,9 @@
 //! The leader then gives way (`give_way`). The stall lasts until large messages reach a quorum again. Until
 //! then the node is not ready and does not offer to lead, so leadership does not go round in circles if all
 //! links are bad.
+//!
+//! Only a leader that cannot commit detects such a link, and it forgets that when it restarts. A large write
+//! that is lost on its way to the leader is unconfirmed, and the leader stays.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

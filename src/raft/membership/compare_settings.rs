@@ -5,6 +5,8 @@
 //! In each *round*, a member asks all others for their settings. Every member does this, because an
 //! operator may look at any of them, and because followers would otherwise find out only in an election
 //! that they cannot reach each other. A member that does not answer is left out of the comparison.
+//!
+//! Certificates are not compared.
 
 mod differences;
 

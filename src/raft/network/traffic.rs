@@ -3,6 +3,10 @@
 //!
 //! That time is kept for all peers together, because a write waits for transfers on several
 //! connections. `keep_alive` closes a dead connection, however busy the other connections are.
+//!
+//! Linearizable reads on a follower wait until a large write has arrived there, and can time out. If a full
+//! link delays packets by more than the heartbeat interval, the operator has to raise
+//! `raft.election_timeout_ms`.
 
 use std::pin::pin;
 use std::sync::Arc;

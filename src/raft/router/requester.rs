@@ -5,6 +5,9 @@
 //! [`Requester::is_stale`] whenever it is about to pass a write on, wherever that write has waited.
 //!
 //! A *pause* is a time in which this process stood still (`os::pauses`).
+//!
+//! A node cannot take back a write that it has sent to the leader. If the network delays that message, a
+//! write without an idempotency key can be applied after its client has given up.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Groups writes: the waiting writes go to the leader in one message, up to its size limits. Writes
 //! that arrive meanwhile go in the next message.
+//!
+//! A write that was sent to a leader whose machine fails waits until that connection times out, for up to 6
+//! s. It is then unconfirmed, unless it has an idempotency key, with which it goes on to the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

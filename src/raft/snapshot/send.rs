@@ -3,6 +3,9 @@
 //! The leader reads its copy three times: to check it, to hash it, and to send it. The check cannot
 //! share a pass with the other two, because SQLite checks a file from its end, while hashing and
 //! sending go from its start.
+//!
+//! A leader whose disk is not full, but has no room for the copy, keeps leading and logs the problem. The
+//! operator has to transfer leadership.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

@@ -4,6 +4,9 @@
 //! memory: the changes that it has not read are evicted, and it gets an error. A watcher that has read
 //! everything sleeps until a key with its prefix changes. Writes to other keys neither wake it nor make it
 //! fall behind.
+//!
+//! After a restart, the history reaches back only as far as the Raft log. After a snapshot from the leader,
+//! it begins at that snapshot.
 
 mod backfill;
 

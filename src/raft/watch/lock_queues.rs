@@ -13,6 +13,9 @@
 //! *refusal*, the nodes *yield* at the next release: a waiter that has not lost a race gets its turn late.
 //! A client that asks for no turn does not say whether it has lost. So some of those releases are a
 //! *draw*, in which the write of each such client is delayed by a random part of that time.
+//!
+//! Waiters are served in order only within one node. A waiter that needs longer to react than the nodes yield
+//! can be passed over for as long as others want the lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

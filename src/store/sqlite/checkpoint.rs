@@ -24,6 +24,9 @@
 //! A crash is safe at any point: SQLite syncs the log before it copies a page out of it, and syncs
 //! the database before it resets the log. Until then, the database is useless without the log: see
 //! `applied_file`.
+//!
+//! The last step delays writes by three syncs. If a sync takes over 2 s, some of those writes fail with
+//! `disk_stalled` or `unconfirmed`.
 
 use std::fs::File;
 use std::path::Path;

@@ -10,6 +10,10 @@
 //! - If the file has had the member's value, the file is newer, or was edited since.
 //! - Otherwise neither knows the other, and only a member that has seen the whole life of its cluster can
 //!   tell: see [`MemberHistory::is_complete`].
+//!
+//! A machine that is new or has lost its disk has no history, so it cannot tell that a file is out of date.
+//! With an old file, `join --replace` may add the member under its former host name, and a later `join` there
+//! without `--via` may bring back outdated certificate names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

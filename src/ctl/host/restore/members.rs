@@ -2,6 +2,8 @@
 //!
 //! The new cluster has one member, and knows no others. So the restore writes them into the member's copy of
 //! the cluster file, from which `join --via` brings them back.
+//!
+//! A learner keeps its role only if its machine still has its data or `/etc/aspen`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

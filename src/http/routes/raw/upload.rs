@@ -11,6 +11,10 @@
 //!   a value that this `ID` has not uploaded.
 //! - A lookup, or a node of an earlier release, may have recorded a conflict for an upload. So each
 //!   attempt has an idempotency key of its own, as in [`super::write`].
+//!
+//! An upload with `ttl` or a condition is an ordinary write. If the cluster has forgotten an upload, or no
+//! copy of it ever succeeded, a copy that a proxy has held back looks like `state push -force`, and is
+//! stored.
 
 use axum::body::Body;
 use axum::response::Response;

@@ -11,6 +11,8 @@
 //!   either returns the first result, or records the failure for later retries.
 //! - Each attempt has an idempotency key of its own, and only its recorded outcome decides whether
 //!   another follows. So a retry passes through the same attempts, and ends at the same one.
+//!
+//! If other writes keep changing the key for 10 s, the node gives up with 503.
 
 use std::time::Duration;
 

@@ -1,6 +1,9 @@
 //! TCP for a node without a secret or certificates. Such a node listens only on loopback, but any local
 //! user could connect there, and a peer can change all data. So the listener accepts only connections
 //! of root and of the node's own user.
+//!
+//! A node does not check who listens at a peer's address. While that peer is down, another user of the host
+//! can take its port.
 
 use std::io;
 use std::net::SocketAddr;
