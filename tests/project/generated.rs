@@ -4,7 +4,9 @@
 use std::fmt::Write as _;
 
 use aspen::internal::config::{ANY_ID, KEYS, Key, SettingKind};
+use aspen::internal::ctl::CtlArguments;
 use aspen::internal::events;
+use clap::CommandFactory as _;
 
 /// The keys that the packaged file sets.
 const PACKAGED: [&str; 2] = ["cluster.storage_backend", "log.file"];
@@ -57,6 +59,21 @@ fn the_manual_lists_every_key() {
     });
     assert_current("docs/reference/configuration.md", |page| {
         with_rows(page, "key", rows)
+    });
+}
+
+#[test]
+fn the_manual_lists_every_command_of_aspenctl() {
+    let program = CtlArguments::command();
+    let mut commands: Vec<_> = program.get_subcommands().collect();
+    commands.retain(|command| !command.is_hide_set());
+    commands.sort_by(|a, b| a.get_name().cmp(b.get_name()));
+    let rows = commands.into_iter().map(|command| {
+        let purpose = command.get_about().unwrap().to_string();
+        vec![code([command.get_name()]), purpose]
+    });
+    assert_current("docs/reference/aspenctl.md", |page| {
+        with_rows(page, "command", rows)
     });
 }
 
