@@ -10,6 +10,25 @@
 //! The rows file gets its final name only when it is complete. If the repair is interrupted, the next
 //! run reuses the rows file as long as the log continues it. That run does not read the corrupt file,
 //! which may have been moved already.
+//!
+//! The result has these limits:
+//!
+//! - If the rows do not match their checksum and exactly one SQLite page fails its own, that page loses all its
+//!   keys, even if only one value is wrong. If several pages fail, another program may have written them, so
+//!   their readable keys are kept as unverified. A corrupt redb page always loses its keys.
+//! - In a SQLite file without page checksums, or after another program's `VACUUM`, only the checksum of all rows
+//!   can verify a key. If one row is wrong or lost, all keys are unverified.
+//! - If both SQLite's list of free pages and the inner pages of a table are lost, a deleted key, an old value or
+//!   an old TTL may come back, as unverified.
+//! - A corrupt write-ahead log is read up to the corruption, and no key is verified. The later writes come from
+//!   the Raft log. A missing write-ahead log may go unnoticed unless the Raft log is in the same directory.
+//! - A page whose last write the disk has dropped still passes its checksum. If another page is corrupt as well,
+//!   its old values can count as verified.
+//! - If the file does not name the lost keys, the plan lists the range in which they lie.
+//! - The node may forget an `Idempotency-Key`. A retry of that write then counts as a new write.
+//! - A redb file keeps old versions of its pages, and only its inner pages record which version is current. If
+//!   one of those is lost, the keys on which all versions agree are kept. Within that range, a deleted key or an
+//!   old value may come back. Pages with a value that contains a zero byte, or is larger than 16 MiB, are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

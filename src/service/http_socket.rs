@@ -7,6 +7,9 @@
 //!
 //! A socket keeps the IP filter and the network namespace under which it was made. So it is passed on
 //! only if the unit's settings for those have not changed since this process started.
+//!
+//! Without D-Bus, the node cannot ask systemd for those settings, so every restart makes a new socket. A socket
+//! that is passed on may escape systemd's IP accounting.
 
 use std::io;
 use std::net::SocketAddr;

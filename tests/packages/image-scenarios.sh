@@ -16,16 +16,16 @@ await() {
   done
 }
 
-# printed HEADING [N]: the code blocks of that section of the page, or its Nth.
+# printed HEADING [N]: the code blocks of that section of the manual, or its Nth. Only one section may have the heading.
 printed() {
   awk -v heading="$1" -v wanted="${2:-}" '
     /^ *```/ { is_code = !is_code; count += is_code; next }
-    /^#/ && !is_code { sub(/^#+ /, ""); is_section = $0 == heading; count = 0 }
+    /^#/ && !is_code { sub(/^#+ /, ""); is_section = $0 == heading; sections += is_section; count = 0 }
     is_section && is_code && (wanted == "" || wanted == count) { print; is_found = 1 }
-    END { exit !is_found }' "$top/docs/operate/containers.md"
+    END { exit !(is_found && sections == 1) }' "$top"/docs/operate/*.md "$top/docs/migrate/by-hand.md"
 }
 
-# The page's `docker`. Its call number $broken is not carried out, and exits with $broken_code.
+# The manual's `docker`. Its call number $broken is not carried out, and exits with $broken_code.
 docker() {
   echo "+ docker $*" | tee -a /run/calls >&2
   if [ "$(wc -l </run/calls)" = "${broken:-}" ]; then return "${broken_code:?}"; fi
@@ -164,18 +164,18 @@ runs_new_image() { expect yes "$(podman inspect -f '{{.Config.Labels.newer}}' "$
 
 take_newest_backup() {
   mv "$(printf '%s\n' backups-*/*.db | sort -t / -k 2 | tail -n 1)" backup.db
-  follow 'Restoring a backup' 2
+  follow 'Restoring a container' 2
 }
 
 # fetch_backup_from CONTAINER: takes the backup from its volume, in place of the copy on the host.
 fetch_backup_from() {
   rm -r backup.db backups-*
-  paste_in "$(printed 'Restoring a backup' 1 | sed "s/ aspen)/ $1)/")"
+  paste_in "$(printed 'Restoring a container' 1 | sed "s/ aspen)/ $1)/")"
   take_newest_backup
 }
 
 backup_of_one_node() {
-  printed 'Backing up' | sed 's/compose exec -T node1/exec aspen/; s/compose cp node1:/cp aspen:/'
+  printed 'Backing up a container' | sed 's/compose exec -T node1/exec aspen/; s/compose cp node1:/cp aspen:/'
 }
 
 back_up_one_node() {
@@ -184,7 +184,7 @@ back_up_one_node() {
 }
 
 back_up_cluster() {
-  follow 'Backing up'
+  follow 'Backing up a container'
   take_newest_backup
 }
 
@@ -217,7 +217,7 @@ legacy_volume() {
   podman exec aspen aspenctl export - >migrated.jsonl
   back_up_one_node
   podman exec aspen aspenctl put later lost
-  follow 'Restoring one node' 1
+  follow 'Restoring a container' 3
   await podman exec aspen aspenctl health
   podman exec aspen aspenctl export - >restored.jsonl
 
@@ -225,7 +225,7 @@ legacy_volume() {
   start_looping aspen
   fetch_backup_from aspen
   create_again 'Migrating a legacy volume'
-  follow 'Restoring one node' 1
+  follow 'Restoring a container' 3
   await podman exec aspen aspenctl health
   podman exec aspen aspenctl export - | cmp - restored.jsonl
 }
@@ -264,11 +264,11 @@ life_of_one_node() {
   start_looping aspen
   fetch_backup_from aspen
   create_again 'One node'
-  follow 'Restoring one node' 1
+  follow 'Restoring a container' 3
   node_has_every_write
 
   lose_host
-  follow 'Restoring one node' 2
+  follow 'Restoring a container' 4
   follow 'One node' 1
   node_has_every_write
   expect hello "$(request 8080 greeting)"
@@ -287,10 +287,10 @@ failed_steps_of_one_node() {
   with_each_step_failing "$(backup_of_one_node)" 2 start_again
   stop_writer
   back_up_one_node
-  with_each_step_failing "$(printed 'Restoring one node' 1)" 6 start_again
+  with_each_step_failing "$(printed 'Restoring a container' 3)" 6 start_again
 
   # A stop that reports success and does nothing, as Podman's may, leads to no restore, and hinders no removal.
-  if broken=3 broken_code=0 paste_in "$(printed 'Restoring one node' 1)"; then fail 'the node was running'; fi
+  if broken=3 broken_code=0 paste_in "$(printed 'Restoring a container' 3)"; then fail 'the node was running'; fi
   if grep 'aspenctl restore' /run/calls; then fail 'a restore has begun beside the node'; fi
   broken=3 broken_code=0 follow 'Upgrading the image' 1
   follow 'One node' 1
@@ -299,9 +299,9 @@ failed_steps_of_one_node() {
   start_writer 8080
   stop_writer
   podman stop aspen
-  if paste_in "$(printed 'Restoring one node' 2)"; then fail 'the volume was not empty'; fi
+  if paste_in "$(printed 'Restoring a container' 4)"; then fail 'the volume was not empty'; fi
   truncate -s 5000 backup.db
-  if paste_in "$(printed 'Restoring one node' 1)"; then fail 'the backup was cut short'; fi
+  if paste_in "$(printed 'Restoring a container' 3)"; then fail 'the backup was cut short'; fi
   expect exited "$(podman inspect -f '{{.State.Status}}' aspen)"
   start_again
 
@@ -358,7 +358,7 @@ life_of_a_cluster() {
   compose exec node2 aspenctl put greeting lost
   break_volume_of "$(compose ps -q node1)"
   fetch_backup_from "$(compose ps -aq node1)"
-  follow 'Restoring the cluster'
+  follow 'Restoring a Compose cluster'
   cluster_has_every_write
   expect hello "$(request 8082 greeting)"
 }
@@ -385,7 +385,7 @@ lost_cluster() {
   new_directory new-host
   cp -r ../backup.db ../secrets .
   follow 'A cluster of three' 2
-  follow 'Restoring the cluster'
+  follow 'Restoring a Compose cluster'
   cluster_has_every_write
 }
 
@@ -402,7 +402,7 @@ second_directory() {
     await compose exec node1 aspenctl status
     expect '' "$(request 9081 greeting)"
     cp ../aspen/backup.db .
-    follow 'Restoring the cluster'
+    follow 'Restoring a Compose cluster'
     follow 'Replacing a member that has lost its volume'
     await request 9083 greeting
     compose down -v
@@ -423,13 +423,13 @@ failed_steps_of_a_restore() {
   back_up_cluster
   start_writer 8081
   stop_writer
-  with_each_step_failing "$(printed 'Restoring the cluster')" 4 go_back
+  with_each_step_failing "$(printed 'Restoring a Compose cluster')" 4 go_back
   truncate -s 5000 backup.db
-  patience=0 paste_in "$(printed 'Restoring the cluster')" || :
+  patience=0 paste_in "$(printed 'Restoring a Compose cluster')" || :
   go_back
   # The procedure may be repeated after any failure.
   back_up_cluster
-  follow 'Restoring the cluster'
+  follow 'Restoring a Compose cluster'
   cluster_has_every_write
 }
 
@@ -467,7 +467,7 @@ failed_steps_of_other_procedures() {
   secrets=$(cat secrets/*)
   if paste_in "$(printed 'A cluster of three' 1)"; then fail 'the secrets were there'; fi
   expect "$secrets" "$(cat secrets/*)"
-  with_each_step_failing "$(printed 'Backing up')" 2 :
+  with_each_step_failing "$(printed 'Backing up a container')" 2 :
   with_each_step_failing "$(printed Reloading)" 3 :
   build_new_image
   with_each_step_failing "$(printed 'Upgrading the image' 2)" 3 cluster_has_every_write

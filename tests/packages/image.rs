@@ -1,5 +1,5 @@
 //! The container image, with real Podman and Docker Compose. `image.sh` provides an engine, and
-//! `image-scenarios.sh` runs the commands of docs/operate/containers.md as they stand.
+//! `image-scenarios.sh` runs the manual's commands for containers as they stand.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -1,5 +1,8 @@
 //! `aspenctl repair`: rebuilds a corrupt state machine from the node's own Raft log, on top of a backup
 //! if the log does not have every entry. Without such a backup, `--salvage` keeps the readable keys.
+//!
+//! The replay evaluates each conditional write again, against intact data. If an undetected corrupt value had
+//! decided a condition, the write's result can differ from the response that the client got.
 
 mod facts;
 mod plan;
