@@ -8,6 +8,12 @@
 //! But the state machine alone then lacks acknowledged writes. A marker file tells that to the programs
 //! that would use the state machine without its log, and makes a start refuse if that log is gone. The
 //! marker plays no part in choosing the steps of a migration.
+//!
+//! The marker cannot reveal every mistake. It does not protect a source that is restored or converted from
+//! another directory or through a pipe, or an older copy of this release's Raft log that is put back.
+//!
+//! The Raft log's file does not shrink after the switch. If this release wrote the source, the start also
+//! copies its TTLs and records of idempotent writes before the node serves.
 
 use std::path::Path;
 

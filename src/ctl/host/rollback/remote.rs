@@ -3,6 +3,8 @@
 //!
 //! They pause before they put the new files in place, until all have them. Up to then, a failure of one
 //! member is undone without a change to the data of any.
+//!
+//! If a member fails before it stops, the others stay down for 30 s before the rollback is undone.
 
 use std::path::Path;
 use std::time::Duration;

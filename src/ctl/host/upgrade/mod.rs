@@ -11,6 +11,13 @@
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `remote` for all members of a cluster.
 //! - `ownership` gives the service its files again at each later start.
+//!
+//! A dry run runs no hook, and does not check that `/etc` is writable. If it is not, the first step fails,
+//! before anything stops. With systemd 257, a data directory whose path has quotes is refused, also before
+//! anything stops.
+//!
+//! A legacy unit with `StateDirectory=aspen` and another user takes ownership of all of `/var/lib/aspen` at
+//! each start, so all nodes that have their data there must be upgraded.
 
 mod candidates;
 mod config;

@@ -1,6 +1,14 @@
 //! The legacy units whose program the package has replaced. The installation gives each a drop-in, and
 //! its next start runs this release: see [`legacy_unit`]. No upgrade is recorded. The unit, its user and
 //! its files stay as they are, so a rollback reads its record from the machine.
+//!
+//! Only the units that systemd can start during the installation are found. That misses an instance of a
+//! template that is neither running nor enabled, a masked unit, a stopped node behind a wrapper that cannot
+//! be read, and all units in a chroot. Such a node refuses to start.
+//!
+//! `systemctl restart` neither waits for the node nor reports its failure if the unit has `Type=forking` or
+//! hides `/run/systemd`, or if a wrapper such as `su -` clears the environment. A wrapper that hides the
+//! node's exit code lets systemd retry a start that was refused.
 
 use std::path::Path;
 

@@ -1,5 +1,9 @@
 //! The settings and the data of a legacy node that runs. Its files may have been changed or removed since it has read
 //! them, so what its process has open and listens on counts.
+//!
+//! The process shows only the directory, the address and the ID. While a node runs, only a single node's
+//! redb database can be verified, and only if no write arrives meanwhile. Other corruption is found after
+//! the stop, too late for an undo.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -2,6 +2,21 @@
 //!
 //! - `program` finds the lines that have the unit run this release.
 //! - `variables` has this release read the legacy settings as the legacy release did.
+//!
+//! The unit stays the operator's, which has these consequences:
+//!
+//! - A need for a redb file is noticed only if a condition or a hook names the file in the unit itself. A
+//!   hook's script that uses the file makes the start fail, also after a rollback or an undo.
+//! - The new program lacks any capability that `setcap` gave to the legacy one. A dry run does not check
+//!   that.
+//! - A `SystemCallFilter=` should allow `fchown` and `quotactl_fd`. Without the first, a node that runs as
+//!   root cannot give new files to the directory's owner. Without the second, a migration notices a quota
+//!   only when a write fails. The node survives a blocked call, but the kernel may log it.
+//! - A unit with start hooks keeps its `TimeoutStartSec=`. If that is `infinity`, nothing ends a hook that
+//!   hangs. Otherwise a `daemon-reload` can end a migration that has run for longer, which loses no data.
+//! - Behind a wrapper script, `systemctl start` does not wait until the node is ready.
+//! - Restoring the redb backup and choosing redb in the configuration is no rollback, because the drop-in
+//!   still selects this release and SQLite.
 
 mod program;
 mod variables;
