@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{Error, ErrorKind};
 
@@ -57,7 +57,7 @@ impl Batch {
         self
     }
 
-    pub(crate) fn to_body(&self) -> Result<Value, Error> {
+    pub(crate) fn to_body(&self) -> Result<String, Error> {
         let puts = self.puts.iter().map(|(key, value, ttl)| match ttl {
             Some(ttl) => json!({ "key": key, "value": value, "ttl": whole_seconds(*ttl) }),
             None => json!({ "key": key, "value": value }),
@@ -71,7 +71,8 @@ impl Batch {
                 .map(|(key, value)| json!({ "key": key, "value": value }))
                 .collect();
         }
-        let bytes = body.to_string().len();
+        let body = body.to_string();
+        let bytes = body.len();
         if bytes > MAX_BODY_BYTES {
             let reason =
                 format!("the write has {bytes} bytes as JSON, and the limit is {MAX_BODY_BYTES}");

@@ -97,6 +97,7 @@ pub(crate) fn add_member(
         Err(error) => return Err(error),
     }
     // Repeating the request continues where the last attempt stopped.
+    let body = body.to_string();
     let request = HttpRequest::post("/admin/members", Some(&body));
     let members: Members = client.request_with_redirect(request, &|| drop(prefer_leader()))?;
     show_members(&members, json)?;
@@ -135,7 +136,7 @@ pub(crate) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
     let leader = match id {
         None => MemberReports::of(client)?.require_members()?.leader,
         Some(_) => {
-            let body = json!(Lead { id });
+            let body = json!(Lead { id }).to_string();
             let response: Leader =
                 client.request(HttpRequest::post("/admin/leader", Some(&body)))?;
             Some(response.leader)

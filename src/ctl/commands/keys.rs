@@ -215,7 +215,8 @@ pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<b
         expect,
         absent: None,
         ttl
-    });
+    })
+    .to_string();
     let written: Written = match client.write(HttpRequest::post(&key_path(key), Some(&body))) {
         Err(error) if error.has_code("conflict") => {
             return report_conflict(client, key, expected.as_deref(), json);
@@ -271,18 +272,19 @@ pub(super) fn write_batch(
     delete: Vec<String>,
 ) -> Result<BatchDone, CtlError> {
     let expect = Vec::new();
-    let body = json!(Batch {
+    let batch = Batch {
         set,
         delete,
-        expect
-    });
+        expect,
+    };
+    let body = serde_json::to_string(&batch).map_err(|error| CtlError::Data(error.to_string()))?;
     client.write(HttpRequest::post("/api/kv", Some(&body)))
 }
 
 /// Has the cluster reach the feature level of TTLs, or fails. A condition needs the same level, and
 /// changes no key. `key` is any key that the token may write.
 pub(super) fn require_ttls(client: &Client, key: &str) -> Result<(), CtlError> {
-    let body = json!({ "expect": [{ "key": key, "absent": true }] });
+    let body = json!({ "expect": [{ "key": key, "absent": true }] }).to_string();
     match client.write::<BatchDone>(HttpRequest::post("/api/kv", Some(&body))) {
         Err(error) if !error.has_code("conflict") => Err(error),
         _ => Ok(()),
@@ -301,8 +303,10 @@ fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlErro
             absent: None,
         }],
     };
-    let BatchDone { index, .. } =
-        client.write(HttpRequest::post("/api/kv", Some(&json!(batch))))?;
+    let BatchDone { index, .. } = client.write(HttpRequest::post(
+        "/api/kv",
+        Some(&json!(batch).to_string()),
+    ))?;
     Ok(Removed {
         key,
         deleted: true,

@@ -355,7 +355,7 @@ impl<'a> Rolling<'a> {
     /// Has the node hand leadership over, and waits until it may restart. If it is elected again
     /// meanwhile, it hands over again.
     fn transfer_leadership(&self, endpoint: &str) -> Result<(), CtlError> {
-        let body = json!(Lead { id: None });
+        let body = json!(Lead { id: None }).to_string();
         let request = HttpRequest::post("/admin/leader", Some(&body));
         self.wait_until("another node leads and this one may restart", || {
             self.may_restart(endpoint)?;

@@ -164,7 +164,7 @@ impl Connection {
         let key = idempotency_key(SystemTime::now());
         let mut retries = Retries::default();
         // A repetition would only queue behind a large write. The node gives up if that stops flowing.
-        if request.body.map_or(0, |body| body.to_string().len()) > LARGE_WRITE_BYTES {
+        if request.body.map_or(0, str::len) > LARGE_WRITE_BYTES {
             retries.wait = Wait::LargeWrite;
         }
         let mut call = Call::new(self, request, Some(&key), retries);

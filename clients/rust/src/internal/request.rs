@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use ureq::http::{self, Response};
 use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, Body, Timeout};
@@ -75,7 +74,8 @@ pub fn encoded(text: &str) -> String {
 pub struct HttpRequest<'a> {
     pub method: &'static str,
     pub target: &'a str,
-    pub body: Option<&'a Value>,
+    /// JSON.
+    pub body: Option<&'a str>,
 }
 
 impl<'a> HttpRequest<'a> {
@@ -87,7 +87,7 @@ impl<'a> HttpRequest<'a> {
         }
     }
 
-    pub fn post(target: &'a str, body: Option<&'a Value>) -> Self {
+    pub fn post(target: &'a str, body: Option<&'a str>) -> Self {
         Self {
             method: "POST",
             target,
@@ -239,7 +239,7 @@ impl Sender {
             None => self.run(built.body(()), wait),
             Some(body) => {
                 let built = built.header("content-type", "application/json");
-                self.run(built.body(body.to_string()), wait)
+                self.run(built.body(body), wait)
             }
         };
         sent.map_err(|error| transport_error(endpoint, error))

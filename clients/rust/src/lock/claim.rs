@@ -62,6 +62,7 @@ impl Claim {
         let connection = self.client.timed();
         let path = key_path(&self.key)?;
         let body = json!({ "value": self.holder, "expect": expect, "ttl": self.ttl_seconds });
+        let body = body.to_string();
         let request = HttpRequest::post(&path, Some(&body));
         let Written { index, .. } = match endpoint {
             Some(endpoint) => connection.sender.ask(endpoint, request, Wait::Normal)?,

@@ -21,7 +21,7 @@ pub(super) fn write(
         if !absent.is_empty() {
             let condition = |pair: &&Pair| json!({ "key": pair.key, "absent": true });
             let expect = Vec::from_iter(absent.iter().map(condition));
-            let body = json!({ "set": absent, "expect": expect });
+            let body = json!({ "set": absent, "expect": expect }).to_string();
             client.write::<BatchDone>(HttpRequest::post("/api/kv", Some(&body)))?;
             on_written(&absent);
         }

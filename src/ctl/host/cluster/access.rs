@@ -157,8 +157,11 @@ impl ClusterAccess {
                 peer: peer.to_owned(),
                 role
             });
-            self.request_from_any::<IgnoredAny>(HttpRequest::post("/admin/members", Some(&body)))
-                .map(drop)
+            self.request_from_any::<IgnoredAny>(HttpRequest::post(
+                "/admin/members",
+                Some(&body.to_string()),
+            ))
+            .map(drop)
         })
     }
 
