@@ -1,23 +1,17 @@
 //! `aspenctl delete --prefix`: lists the keys, and deletes each page with a batch.
 
-use std::collections::VecDeque;
 use std::io::{self, IsTerminal as _};
-use std::panic::resume_unwind;
-use std::thread::{ScopedJoinHandle, scope};
 
 use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::listing::Listing;
+use super::pipeline;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
-use crate::os::threads;
 use crate::protocol::api::responses::BatchDone;
 use crate::telemetry::Chain;
-
-/// While the node applies one batch, it logs the next one, and a third is on its way.
-const BATCHES_IN_FLIGHT: usize = 3;
 
 /// Returns whether any key was deleted.
 pub(super) fn run(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
@@ -64,15 +58,12 @@ fn delete_all(
     bar: &ProgressBar,
 ) -> Result<(), CtlError> {
     let delete = &|target: &str, keys: &[String]| {
-        let body = json!({ "delete": keys });
+        let body = json!({ "delete": keys }).to_string();
         let done: BatchDone = client.write(HttpRequest::post(target, Some(&body)))?;
         bar.inc(done.deleted);
         Ok::<_, CtlError>(())
     };
-    let finish =
-        |batch: ScopedJoinHandle<'_, _>| batch.join().unwrap_or_else(|panic| resume_unwind(panic));
-    scope(|scope| {
-        let mut in_flight = VecDeque::new();
+    pipeline::run(|pipeline| {
         let mut is_first = true;
         listing.keys(|keys| {
             if keys.is_empty() {
@@ -86,13 +77,8 @@ fn delete_all(
                     done => return done,
                 }
             }
-            if in_flight.len() == BATCHES_IN_FLIGHT {
-                in_flight.pop_front().map(finish).transpose()?;
-            }
-            let batch = threads::start_in(scope, "delete", move || delete("/api/kv", &keys));
-            in_flight.push_back(batch.map_err(|error| CtlError::Transient(error.to_string()))?);
-            Ok(())
-        })?;
-        in_flight.into_iter().try_for_each(finish)
+            let bytes = keys.iter().map(String::len).sum();
+            pipeline.start(bytes, move || delete("/api/kv", &keys))
+        })
     })
 }

@@ -11,6 +11,7 @@ pub(crate) mod keys;
 mod listing;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
+mod pipeline;
 pub(crate) mod restore;
 pub(crate) mod rolling_restart;
 pub(crate) mod salvage;

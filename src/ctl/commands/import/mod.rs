@@ -32,7 +32,7 @@ use self::backup::ImportedBackup;
 use self::decode::{Decoded, RowDecoder};
 use self::rows::{ImportFormat, RowsError};
 use self::survey::RowSurvey;
-use self::writer::{SortingWriter, Tally};
+use self::writer::Tally;
 use super::verify_backup;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
@@ -125,13 +125,10 @@ fn import_backup(
     options: &ImportOptions,
     backup: &ImportedBackup,
 ) -> Result<Tally, CtlError> {
-    let mut writer = SortingWriter::new(client, backup.has_ttl(), options.missing_only);
     let mut skipped = 0;
-    let read = backup.read(&mut |decoded| {
-        pair_or_report(decoded, &mut skipped).map_or(Ok(()), |pair| writer.add(pair))
-    });
-    read.map_err(|error| writer.stopped_by(error))?;
-    let tally = writer.finish()?;
+    let ((), tally) = writer::write(client, backup.has_ttl(), options.missing_only, |add| {
+        backup.read(&mut |decoded| pair_or_report(decoded, &mut skipped).map_or(Ok(()), &mut *add))
+    })?;
     if tally.expiring > 0 {
         output::stderr_line(&format!(
             "aspenctl: {} will expire after the TTL in the backup, counted from now; until then, a \
@@ -174,43 +171,44 @@ fn import_json(
     if let Some(note) = verdict.note {
         output::stderr_line(&format!("aspenctl: {note}"));
     }
-    let mut writer = SortingWriter::new(client, survey.has_ttl, options.missing_only);
     // Of several rows with one key the last wins. If it may not overwrite the first, it must be known
     // before that one is written.
     let dir = spool::temporary_dir();
     let spool_failed = CtlError::file("keep the keys in a temporary file in", &dir);
     let last_rows = options.missing_only.then(|| PairSpool::new(&dir));
     let last_rows = last_rows.transpose().map_err(spool_failed)?;
-    let (mut skipped, bar) = (0, progress::bytes(length));
-    let mut take = |decoded| {
-        let pair = match decoded {
-            Decoded::Pair(pair) => Some(pair),
-            other => bar.suspend(|| pair_or_report(other, &mut skipped)),
-        };
-        match (pair, &last_rows) {
-            (None, _) => Ok(()),
-            (Some(pair), None) => writer.add(pair),
-            (Some(Pair { key, value, ttl }), Some(rows)) => {
-                rows.set(&key, &value, ttl).map_err(spool_failed)
+    let mut skipped = 0;
+    let bar = progress::bytes(length);
+    let (read, tally) = writer::write(client, survey.has_ttl, options.missing_only, |add| {
+        let mut take = |decoded| {
+            let pair = match decoded {
+                Decoded::Pair(pair) => Some(pair),
+                other => bar.suspend(|| pair_or_report(other, &mut skipped)),
+            };
+            match (pair, &last_rows) {
+                (None, _) => Ok(()),
+                (Some(pair), None) => add(pair),
+                (Some(Pair { key, value, ttl }), Some(rows)) => {
+                    rows.set(&key, &value, ttl).map_err(spool_failed)
+                }
             }
+        };
+        let input = bar.wrap_read(input);
+        let read = read(input, verdict.format, &options.prefix, &mut take);
+        if let Err(RowsError::Taking(error)) = read {
+            return Err(error);
         }
-    };
-    let input = bar.wrap_read(input);
-    let read = read(input, verdict.format, &options.prefix, &mut take);
-    if let Err(RowsError::Taking(error)) = read {
-        return Err(error);
-    }
-    if let Some(rows) = last_rows {
-        let added = rows.for_each(spool_failed, |pair| {
-            writer.add(Pair {
-                key: pair.key.into(),
-                value: pair.value.into(),
-                ttl: pair.ttl,
-            })
-        });
-        added.map_err(|error| writer.stopped_by(error))?;
-    }
-    let tally = writer.finish()?;
+        if let Some(rows) = last_rows {
+            rows.for_each(spool_failed, |pair| {
+                add(Pair {
+                    key: pair.key.into(),
+                    value: pair.value.into(),
+                    ttl: pair.ttl,
+                })
+            })?;
+        }
+        Ok(read)
+    })?;
     bar.finish_and_clear();
     // In other files than exports, such as those of DNS records, that field may not be about the key.
     if tally.expiring > 0 {
