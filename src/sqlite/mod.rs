@@ -18,6 +18,7 @@
 //! - `salvage`: saves the rows of a corrupt file, and decides which of them are verified.
 //! - `vfs`: file access below SQLite: page checksums, large reads and writes, and no symbolic links.
 //! - `pair_spool`: a temporary sorted map of pairs that may be larger than memory.
+//! - `replaced_pair`: lets a write tell which pair it has replaced.
 //! - `row_errors`: converts SQLite's errors to the error types of `rows`.
 //!
 //! The three tables of [`SCHEMA`] are the same as in legacy nodes, so that old files and existing queries
@@ -36,6 +37,7 @@ pub(crate) mod migration_record;
 pub(crate) mod pages;
 pub(crate) mod pair_spool;
 pub(crate) mod read;
+pub(crate) mod replaced_pair;
 mod row_errors;
 pub(crate) mod salvage;
 pub(crate) mod schema;
@@ -369,6 +371,7 @@ pub(crate) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connect
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(file_name(path), flags, vfs::vfs())?;
     harden(&connection)?;
+    replaced_pair::define_function(&connection)?;
     Ok(connection)
 }
 

@@ -4,7 +4,8 @@
 //! page checksums. So an operation that meets a failed page waits while all rows are checked against the
 //! row checksum. If the rows are intact, the pages that the check has read get new checksums, and the
 //! operation is retried. Otherwise the operation fails, and so does every later operation that needs a
-//! failed page.
+//! failed page. The node cannot tell another program's pages from the corrupt one, so after a `VACUUM` that
+//! can mean all keys.
 //!
 //! An outdated page, as left by a lost write, has a valid checksum. So if the data is corrupt although no
 //! page has failed, any page may be the wrong one. Then all operations fail, even after a restart.

@@ -8,17 +8,16 @@ use crate::model::checksum::RowSum;
 use crate::model::expiry::Expiry;
 use crate::model::idempotency::IdempotencyRecord;
 use crate::model::raft_metadata::RecordError;
-use crate::sqlite;
 use crate::sqlite::expiry::ExpiryTable;
+use crate::sqlite::{self, replaced_pair};
 use crate::store::apply::Rows;
 use crate::store::running_checksum::StoredRows;
 
 /// The rows of an open transaction.
 pub(crate) struct Statements<'a> {
     connection: &'a Connection,
-    find: CachedStatement<'a>,
-    insert: CachedStatement<'a>,
-    update: CachedStatement<'a>,
+    get: CachedStatement<'a>,
+    set: CachedStatement<'a>,
     delete: CachedStatement<'a>,
     expiries: ExpiryTable<'a>,
     /// Prepared for the first idempotent write of a batch: other writes do not need them.
@@ -36,21 +35,17 @@ impl<'a> Statements<'a> {
         let prepare = |sql| connection.prepare_cached(sql);
         Ok(Self {
             connection,
-            find: prepare("SELECT rowid, value FROM state_machine_kv WHERE key = ?1")?,
-            insert: prepare("INSERT INTO state_machine_kv(key, value) VALUES (?1, ?2)")?,
-            update: prepare("UPDATE state_machine_kv SET value = ?2 WHERE rowid = ?1")?,
-            delete: prepare("DELETE FROM state_machine_kv WHERE rowid = ?1")?,
+            get: prepare("SELECT value FROM state_machine_kv WHERE key = ?1")?,
+            set: prepare(
+                "INSERT INTO state_machine_kv(key, value) VALUES (?1, ?2) \
+                 ON CONFLICT (key) DO UPDATE SET value = ?2 WHERE aspen_replaces(?1, value)",
+            )?,
+            delete: prepare(
+                "DELETE FROM state_machine_kv WHERE key = ?1 AND aspen_replaces(?1, value)",
+            )?,
             expiries: ExpiryTable::of(connection)?,
             idempotent: None,
         })
-    }
-
-    /// The row ID and the sum of a pair. With the row ID, a write need not search the index again.
-    fn find_pair(&mut self, key: &str) -> rusqlite::Result<Option<(i64, RowSum)>> {
-        let found = self.find.query_row([key], |row| {
-            Ok((row.get(0)?, RowSum::pair(key, row.get_ref(1)?.as_str()?)))
-        });
-        found.optional()
     }
 
     fn idempotent(&mut self) -> rusqlite::Result<&mut IdempotencyStatements<'a>> {
@@ -81,22 +76,15 @@ impl Rows for Statements<'_> {
     type Removed = RowSum;
 
     fn get(&mut self, key: &str) -> rusqlite::Result<Option<String>> {
-        self.find.query_row([key], |row| row.get(1)).optional()
+        self.get.query_row([key], |row| row.get(0)).optional()
     }
 
     fn set(&mut self, key: &str, value: &str) -> rusqlite::Result<RowSum> {
-        match self.find_pair(key)? {
-            Some((row_id, old)) => self.update.execute((row_id, value)).map(|_| old),
-            None => self.insert.execute((key, value)).map(|_| RowSum::default()),
-        }
+        replaced_pair::execute(&mut self.set, (key, value)).map(Option::unwrap_or_default)
     }
 
     fn delete(&mut self, key: &str) -> rusqlite::Result<Option<RowSum>> {
-        let Some((row_id, old)) = self.find_pair(key)? else {
-            return Ok(None);
-        };
-        self.delete.execute([row_id])?;
-        Ok(Some(old))
+        replaced_pair::execute(&mut self.delete, [key])
     }
 
     fn expiry(&mut self, key: &str) -> rusqlite::Result<Option<Expiry>> {
