@@ -27,12 +27,10 @@ use tokio::sync::{oneshot, watch};
 
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
+use super::read_entries::read_entries;
 use crate::model::entry::{Entry, Vote};
-use crate::os::blocking_pool::blocking;
 use crate::raft::disk::vote_durability::Votes;
-use crate::raft::types::{
-    RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
-};
+use crate::raft::types::{RaftEntry, Types, from_log_id, from_vote, to_entry, to_log_id, to_vote};
 use crate::raft_log::{Done, Log};
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
@@ -44,10 +42,6 @@ const MAX_MESSAGE_BYTES: u64 = 256 << 10;
 
 /// How many bytes of entries `entries_stream` reads at a time.
 const APPLY_READ_BYTES: u64 = 2 << 20;
-
-/// Entries in memory are read on the event loop up to this total size, because decoding them is
-/// quick.
-const SMALL_BYTES: u64 = 1 << 20;
 
 /// The log as openraft sees it.
 #[derive(Clone)]
@@ -95,29 +89,6 @@ impl LogStore {
         Ok(())
     }
 
-    /// Reads entries. Large entries, and entries that are not in memory, are read on a blocking
-    /// thread.
-    async fn read(
-        &self,
-        range: std::ops::Range<u64>,
-        max_bytes: u64,
-    ) -> io::Result<Vec<RaftEntry>> {
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
-        let recent = self.log.read_recent(&range, max_bytes.min(SMALL_BYTES));
-        let entries = if let Some(recent) = recent {
-            recent
-        } else {
-            let log = self.log.clone();
-            blocking(move || log.read(range, max_bytes))
-                .await
-                .map_err(io::Error::other)?
-        };
-        let entries = entries.map_err(io::Error::other)?;
-        entries.into_iter().map(from_entry).collect()
-    }
-
     /// Lets `submit` queue a write in the log, and waits until that write is durable.
     async fn durably(&self, submit: impl FnOnce(&Log, Done)) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
@@ -153,7 +124,7 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<RaftEntry>> {
-        self.read(to_half_open(&range), u64::MAX).await
+        read_entries(&self.log, to_half_open(&range), u64::MAX).await
     }
 
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -163,7 +134,7 @@ impl RaftLogReader<Types> for LogStore {
         let mut rest = to_half_open(&range);
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            let piece = match self.read(rest.clone(), APPLY_READ_BYTES).await {
+            let piece = match read_entries(&self.log, rest.clone(), APPLY_READ_BYTES).await {
                 Ok(piece) => piece,
                 Err(error) => {
                     entries.push(Err(error));
@@ -183,7 +154,7 @@ impl RaftLogReader<Types> for LogStore {
         start: u64,
         end: u64,
     ) -> io::Result<Vec<RaftEntry>> {
-        self.read(start..end, MAX_MESSAGE_BYTES).await
+        read_entries(&self.log, start..end, MAX_MESSAGE_BYTES).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {

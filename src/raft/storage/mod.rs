@@ -6,6 +6,7 @@
 //!
 //! - `log_storage`: openraft's log trait.
 //! - `state_machine`: openraft's state machine trait; applies entries, and builds and installs snapshots.
+//! - `read_entries`: reads entries without blocking the event loop.
 //! - `read_ahead`: bounds the memory of committed entries that wait to be applied.
 //! - `log_compaction`: decides when the log is purged, and how far.
 //! - `purge_floor`: the last entry that may be purged.
@@ -21,4 +22,5 @@ pub(crate) mod log_compaction;
 pub(crate) mod log_storage;
 pub(crate) mod purge_floor;
 mod read_ahead;
+mod read_entries;
 pub(crate) mod state_machine;

@@ -10,9 +10,9 @@ use std::io;
 
 use openraft::EntryPayload;
 
+use super::read_entries::read_entries;
 use crate::model::entry::Request;
-use crate::os::blocking_pool::blocking;
-use crate::raft::types::{RaftEntry, from_entry, to_log_id};
+use crate::raft::types::{RaftEntry, to_log_id};
 use crate::raft::watch::history::CHANGE_OVERHEAD_BYTES;
 use crate::raft_log::Log;
 use crate::store::disk_reserve::key_count;
@@ -46,11 +46,11 @@ pub(super) async fn with_write(entry: RaftEntry, log: &Log) -> io::Result<RaftEn
         return Ok(entry);
     }
     let id = to_log_id(&entry.log_id);
-    let log = log.clone();
-    let read = blocking(move || log.read(id.index..id.index + 1, u64::MAX)).await;
-    let mut entries = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
-    match entries.pop() {
-        Some(whole) if whole.log_id == id => from_entry(whole),
+    match read_entries(log, id.index..id.index + 1, u64::MAX)
+        .await?
+        .pop()
+    {
+        Some(whole) if whole.log_id == entry.log_id => Ok(whole),
         _ => Err(io::Error::other(format!(
             "the committed entry {id} is not in the Raft log"
         ))),
