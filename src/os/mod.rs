@@ -5,6 +5,7 @@ pub(crate) mod blocking_pool;
 pub(crate) mod buffer;
 pub(crate) mod client_socket;
 pub(crate) mod exit;
+pub(crate) mod mounts;
 pub(crate) mod open_files;
 pub(crate) mod own_unit;
 pub(crate) mod panics;

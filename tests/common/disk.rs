@@ -130,11 +130,7 @@ impl Disk {
 
     /// Bind-mounts this disk's file `name` at `at`, until the result is dropped.
     pub fn bind(&self, name: &str, at: &Path) -> BindMount {
-        run(Command::new("mount")
-            .arg("--bind")
-            .arg(self.path().join(name))
-            .arg(at));
-        BindMount(at.to_owned())
+        BindMount::new(&self.path().join(name), at)
     }
 
     /// Remounts it read-only.
@@ -314,8 +310,15 @@ impl Drop for FaultyDisk {
     }
 }
 
-/// A file that lies on another disk.
+/// A file or directory that is mounted in another one's place, until this is dropped.
 pub struct BindMount(PathBuf);
+
+impl BindMount {
+    pub fn new(source: &Path, at: &Path) -> Self {
+        run(Command::new("mount").arg("--bind").args([source, at]));
+        Self(at.to_owned())
+    }
+}
 
 impl Drop for BindMount {
     fn drop(&mut self) {

@@ -42,6 +42,8 @@ pub(crate) struct ClusterRecord {
     mount_point: PathBuf,
     file_system: Option<u64>,
     inode: Option<u64>,
+    /// Where a bind mount puts another directory of the same file system in the data directory's place.
+    bind_mount: Option<PathBuf>,
     /// Without `.service`.
     unit: Option<String>,
     /// The configuration file, if it names the data directory.
@@ -97,11 +99,16 @@ impl ClusterRecord {
     /// another one too. Either of its numbers alone can change at a boot, on XFS or on an overlay.
     pub(crate) fn missing_mount(&self, config: &LoadedConfig) -> Option<PathBuf> {
         let data_dir = data_dir(config);
-        let is_missing = self.is_for(&data_dir)
-            && self.file_system != places::file_system(&data_dir)
-            && self.inode != places::inode(&data_dir)
-            && !places::mount_point(&data_dir).starts_with(&self.mount_point);
-        is_missing.then(|| self.mount_point.clone())
+        if !self.is_for(&data_dir) || self.inode == places::inode(&data_dir) {
+            return None;
+        }
+        if self.file_system != places::file_system(&data_dir)
+            && !places::mount_point(&data_dir).starts_with(&self.mount_point)
+        {
+            return Some(self.mount_point.clone());
+        }
+        let recorded = self.bind_mount.clone()?;
+        places::bind_mount(&data_dir).is_none().then_some(recorded)
     }
 
     /// The record of a node that is now in `cluster_id`. Going back to a former cluster gives up the
@@ -135,6 +142,7 @@ impl ClusterRecord {
             mount_point: places::mount_point(&data_dir),
             file_system: places::file_system(&data_dir),
             inode: places::inode(&data_dir),
+            bind_mount: places::bind_mount(&data_dir),
             unit: own_unit::node_service().map(str::to_owned),
             config_file: config_file(config),
             generation: stored.generation,

@@ -9,7 +9,7 @@ use nix::unistd::{Uid, User};
 use crate::config::backup_origins::ORIGINS_DIR;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::fs::durable;
-use crate::os::own_unit;
+use crate::os::{mounts, own_unit};
 
 /// Where a record is looked for. That includes the packages' directory, for a command in a shell.
 pub(super) fn to_read(config: &LoadedConfig) -> Vec<PathBuf> {
@@ -99,6 +99,19 @@ pub(super) fn mount_point(path: &Path) -> PathBuf {
         .ancestors()
         .take_while(|dir| device(dir) == device(&existing));
     on_same_device.last().unwrap_or(path).to_owned()
+}
+
+/// The bind mount, at `dir` or above it, that shows another directory of the same file system. A sandbox
+/// that binds a directory onto itself makes no such mount.
+pub(super) fn bind_mount(dir: &Path) -> Option<PathBuf> {
+    let disk_at = mount_point(dir);
+    let mounts = mounts::above(&durable::resolved_dir(dir).ok()?);
+    let disk = mounts.iter().rfind(|mount| mount.point == disk_at)?;
+    let bound = mounts.iter().find(|mount| {
+        let below = mount.point.strip_prefix(&disk_at);
+        mount.point != disk_at && below.is_ok_and(|below| mount.root != disk.root.join(below))
+    });
+    bound.map(|mount| mount.point.clone())
 }
 
 pub(super) fn file_system(dir: &Path) -> Option<u64> {

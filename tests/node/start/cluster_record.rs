@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use common::client::{put, value};
-use common::disk::{Disk, is_root};
+use common::disk::{BindMount, Disk, is_root};
 use common::fixture::{Scratch, quick_scratch};
 use common::node::{Launch, bare_node, get, node_on};
 use common::{ctl_ok, listing};
@@ -173,6 +173,33 @@ fn the_copy_that_a_move_to_another_disk_has_left_under_the_mount_point_is_refuse
     assert!(refused.contains("not mounted"), "{refused}");
     let _mounted = disk.bind("data", &machine.data);
     assert_eq!(stored(machine.launch()).unwrap(), "new");
+}
+
+#[test(slow)]
+fn the_copy_under_a_missing_bind_mount_of_the_same_disk_is_refused() {
+    if !is_root("a bind mount") {
+        return;
+    }
+    let machine = Machine::new();
+    let moved = machine.root.join("moved");
+    store(machine.launch(), "old");
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&machine.data, &moved])
+        .status();
+    assert!(copied.unwrap().success());
+    let mounted = BindMount::new(&moved, &machine.data);
+    store(machine.launch(), "new");
+    drop(mounted);
+    let refused = machine.launch().start().end().with(75).log;
+    assert!(refused.contains("not mounted"), "{refused}");
+    // The data itself may take the mount's place, and a sandbox's own mount may come and go.
+    machine.swap("outdated", Some("moved"));
+    let sandbox = BindMount::new(&machine.data, &machine.data);
+    assert_eq!(stored(machine.launch()).unwrap(), "new");
+    drop(sandbox);
+    machine.swap("moved", Some("outdated"));
+    assert_eq!(stored(machine.launch()).unwrap(), "old");
 }
 
 #[test(slow)]

@@ -4,7 +4,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
-use procfs::process::Process;
 
 use super::directives;
 use crate::config::translate::Translation;
@@ -16,6 +15,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{LOCAL_UNITS, SERVICE_USER, drop_ins, is_packaged_unit};
 use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
 use crate::fs::durable;
+use crate::os::mounts;
 
 pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
     let unit = node.unit.name.clone();
@@ -96,11 +96,8 @@ pub(super) fn require_movable(node: &FoundNode) -> Result<(), Refusal> {
 
 /// The nearest one, unless that is the root.
 pub(super) fn mount_point_above(dir: &Path) -> Option<String> {
-    let mounts = Process::myself().ok()?.mountinfo().ok()?.into_iter();
-    mounts
-        .map(|mount| mount.mount_point.to_string_lossy().replace("\\040", " "))
-        .filter(|point| point != "/" && dir.starts_with(point))
-        .max()
+    let nearest = mounts::above(dir).pop()?.point;
+    Some(nearest.display().to_string()).filter(|point| point != "/")
 }
 
 /// Each start takes the data directory back, but `systemd-tmpfiles` may also run beside the node.
