@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154 # packaging/build sets $target and $profile
-# The profile-guided build, for packaging/build: a node that counts what it executes is trained with
-# the benchmarks, and the compiler then optimises all programs for those counts.
+# The profile-guided build, for packaging/build: programs that count what they execute are trained
+# with the benchmarks, and the compiler then optimises all programs for those counts.
 #
 # The compiler takes an empty or a foreign profile without an error, and makes a plain build of it.
 # So the profile is checked before the build, and against its result.
@@ -28,22 +28,23 @@ find_llvm_profdata() {
 
 # train FILE: writes the profile. Code that the training never runs is optimised for size, so it
 # needs each way in which a node serves: `compare` and `encryption` write as the libraries do, and the others
-# have plain puts. Its values have another size than those of the manual's figures.
+# have plain puts. Their values have another size than those of the manual's figures. `everyday` adds
+# aspenctl, with its small inputs.
 train() {
   local node=$pgo_dir/instrumented/$profile/aspen-node work=$pgo_dir/training scenario scenarios=() raw
-  # Build scripts are instrumented too. Their counts go to `ignored`.
-  extra_rustflag=-Cprofile-generate=$pgo_dir/ignored \
-    reproducibly build --locked --bin aspen-node --profile "$profile" --target-dir "$pgo_dir/instrumented"
-  rm -rf "$work" "$pgo_dir/ignored"
+  extra_rustflag=-Cprofile-generate=$work \
+    reproducibly build --locked --bin aspen-node --bin aspenctl --profile "$profile" --target-dir "$pgo_dir/instrumented"
+  # Build scripts are instrumented too, and have left their counts.
+  rm -rf "$work"
   mkdir -p "$work"
-  for scenario in compare encryption raw watch scrub migration; do scenarios+=(--scenario "$scenario"); done
-  echo "Training the node, which takes about three minutes. The benchmark's tables go to $pgo_dir/training.log."
+  for scenario in compare encryption raw watch scrub migration everyday; do scenarios+=(--scenario "$scenario"); done
+  echo "Training the programs, which takes about four minutes. The benchmark's tables go to $pgo_dir/training.log."
   (
     # There are a thousand watchers.
     ulimit -n "$(ulimit -Hn)"
     LLVM_PROFILE_FILE=$work/%p-%m.profraw cargo run --release --locked --manifest-path benches/serving/Cargo.toml -- \
       --quick --keys 100000 --value-bytes 250 --caches warm --peers sqlite,baseline --node "$node" --baseline "$node" \
-      --dir "$work/data" "${scenarios[@]}" >"$pgo_dir/training.log"
+      --dir "$work/data" --rows aspenctl "${scenarios[@]}" >"$pgo_dir/training.log"
   ) || die "the training has failed; its nodes' data and logs are in $work/data"
   raw=("$work"/*.profraw)
   [ -s "${raw[0]}" ] || die "the training has left no counts in $work"

@@ -1,4 +1,4 @@
-//! An Aspen node and an etcd member with the same data.
+//! An Aspen node and its reference, usually an etcd member, with the same data.
 
 use super::Side;
 use crate::Bench;
@@ -6,7 +6,7 @@ use crate::client::aspen::{self, KeyForm};
 use crate::common::Result;
 use crate::data::Shape;
 use crate::load::{fill, fill_records};
-use crate::server::{Peer, Server};
+use crate::server::Server;
 
 /// The keys of a store whose size does not matter to the operation.
 const SOME_KEYS: Shape = Shape {
@@ -35,13 +35,15 @@ pub(super) enum Store {
 pub(super) struct Stage {
     store: Store,
     aspen: Server,
-    etcd: Server,
+    reference: Server,
 }
 
 impl Stage {
     pub(super) async fn start(bench: &Bench, store: Store) -> Result<Self> {
         let start = |peer, name| Server::start(&bench.programs, peer, &bench.empty_dir(name)?);
-        let (aspen, etcd) = (start(Peer::Sqlite, "aspen")?, start(Peer::Etcd, "etcd")?);
+        let [ours, theirs] = bench.two_peers()?;
+        let aspen = start(ours, "aspen")?;
+        let reference = start(theirs, "reference")?;
         let shape = match store {
             Store::Gets | Store::Puts { .. } => SOME_KEYS,
             Store::Kept(shape) | Store::UsedUp(shape) => shape,
@@ -50,13 +52,17 @@ impl Stage {
                 ..SOME_KEYS
             },
         };
-        for server in [&aspen, &etcd] {
+        for server in [&aspen, &reference] {
             server.while_running(fill(server, shape)).await?;
         }
         if let Store::Records(form) = store {
             fill_records(&aspen, shape, form).await?;
         }
-        Ok(Self { store, aspen, etcd })
+        Ok(Self {
+            store,
+            aspen,
+            reference,
+        })
     }
 
     /// Whether another round can use these servers.
@@ -67,7 +73,7 @@ impl Stage {
     pub(super) fn server(&self, side: Side) -> &Server {
         match side {
             Side::Aspen => &self.aspen,
-            Side::Reference => &self.etcd,
+            Side::Reference => &self.reference,
         }
     }
 
