@@ -87,7 +87,10 @@ pub(super) enum CtlError {
     #[error("{0}")]
     Data(String),
     /// An import ended early.
-    #[error("the import stopped after {imported} keys; {}", source.retry_advice("import"))]
+    #[error(
+        "the import stopped after {imported} keys, which need not be the first ones of the file; {}",
+        source.retry_advice("import")
+    )]
     Import {
         /// How many keys were confirmed.
         imported: usize,
