@@ -117,9 +117,8 @@ class Connection(asyncio.BufferedProtocol):
                 self._fail(TimeoutError("timed out"))
 
     def _receive(self, data: bytes | memoryview) -> None:
-        if (
-            self._waiter is None
-        ):  # This must not pass for the response to a later request.
+        if self._waiter is None:
+            # This must not pass for the response to a later request.
             self.close()
             return
         try:

@@ -11,7 +11,7 @@ use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
 use crate::config::cluster_record::ClusterRecord;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite::{recorded_backup, records_migration};
-use crate::config::{DEFAULT_FILE, LoadedConfig, Origin};
+use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::fs::durable::{self, has_node_data};
 use crate::fs::lock;
 use crate::fs::names::DataDir;
@@ -57,7 +57,7 @@ impl HostEvidence {
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
         let of_config = service_of_config(config);
-        let unexamined = if unit.is_none() && has_default_data_dir(config) {
+        let unexamined = if unit.is_none() && config.has_default_data_dir() {
             of_config.as_deref()
         } else {
             None
@@ -162,10 +162,6 @@ pub(crate) fn service_of_config(config: &LoadedConfig) -> Option<String> {
     Some(service_that_uses(config.file.as_deref()?)?.0)
 }
 
-fn has_default_data_dir(config: &LoadedConfig) -> bool {
-    config.origin("node.data_dir") == Origin::Default.to_string()
-}
-
 /// The data directory of the migration that the configuration `file` records.
 fn migrated_dir(file: &Path) -> Option<PathBuf> {
     std::path::absolute(recorded_backup(file)?.parent()?).ok()
@@ -184,7 +180,7 @@ fn is_of_other_node(migrated: &Path, file: &Path, config: &LoadedConfig) -> bool
 fn overrides_data_dir(config: &LoadedConfig) -> bool {
     let of_service = || Some(service_that_uses(config.file.as_deref()?)?.1);
     let of_file = config.data_dir_in_file().or_else(of_service);
-    !has_default_data_dir(config)
+    !config.has_default_data_dir()
         && !of_file.is_some_and(|dir| is_same(&dir, &config.settings.node.data_dir))
 }
 
