@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from urllib.request import urlopen
 
 from aspen_client import Client
 
@@ -110,6 +111,12 @@ def three_nodes():
     for number, node in nodes.items():
         node.config += f"[node]\nid = {number}\n{members}"
     return list(nodes.values())
+
+
+def skip_with_previous_release(test, node):
+    with urlopen(f"http://{node.address}/livez") as response:
+        if "Aspen-Index" not in response.headers:
+            test.skipTest("the node's release is too old")
 
 
 class Proxy(http.server.ThreadingHTTPServer):

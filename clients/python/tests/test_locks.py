@@ -9,7 +9,14 @@ from unittest import mock
 
 from aspen_client import Batch, Conflict, LockLost, Unavailable
 from both_clients import WithAsyncClient, WithClient
-from servers import GONE, LONG, Proxy, empty_node, reserve_address
+from servers import (
+    GONE,
+    LONG,
+    Proxy,
+    empty_node,
+    reserve_address,
+    skip_with_previous_release,
+)
 
 TTL = 10_000
 
@@ -160,6 +167,7 @@ class Locks(WithClient):
                 commits = [threads.submit(hold) for _ in range(waiters)]
             entries = max(commit.result() for commit in commits) - first.fencing_token
         self.assertEqual(self.client.get("count"), str(waiters))
+        skip_with_previous_release(self, self.node)  # It has no queues.
         # Each needs three. On a busy machine, a turn can end before it is used.
         self.assertLessEqual(entries, 4 * waiters)
 

@@ -3,11 +3,10 @@
 import shutil
 import threading
 from unittest import mock
-from urllib.request import urlopen
 
 from aspen_client import HistoryGone, Unavailable
 from both_clients import WithAsyncClient, WithClient
-from servers import LONG, Proxy, empty_node, until
+from servers import LONG, Proxy, empty_node, skip_with_previous_release, until
 
 FEW_RECORDS = 16
 FORGOTTEN = 410, {}, b'{"error": {"code": "unconfirmed", "message": "forgotten"}}'
@@ -17,9 +16,7 @@ class Once(WithClient):
     def setUp(self):
         self.node = empty_node(self, records=FEW_RECORDS)
         self.client = self.node.client
-        with urlopen(f"http://{self.node.address}/livez") as response:
-            if "Aspen-Index" not in response.headers:
-                self.skipTest("the node's release is too old")
+        skip_with_previous_release(self, self.node)
 
     def lose_first_response(self, other_writes):
         def rule(request, forward):
