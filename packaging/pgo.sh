@@ -68,7 +68,7 @@ build_with_profile() {
   extra_rustflag=-Cprofile-use=$copy reproducibly build --locked --bins --profile "$profile" --target-dir "$pgo_dir/optimised"
   binaries=$pgo_dir/optimised/$profile
   # A symbol holds a hash of the version, the compiler and the architecture.
-  nm "$binaries/aspen-node" | grep -F "$hot" >/dev/null ||
+  nm "$binaries/aspen-node" | grep -Ff <(echo "$hot") >/dev/null ||
     die "the profile $1 does not fit these programs: it is of another version, compiler or architecture"
 }
 
