@@ -86,7 +86,8 @@ fn a_given_profile_must_fit_the_programs() {
 fn a_profile_may_have_more_names_than_fit_into_an_argument() {
     assert_refused(
         r#"touch given; llvm $major 'seq -f "  _ZN5aspen3put17h%02gE:" 10000'
-        objcopy --add-section __llvm_prf_cnts=tools/cargo $built/aspenctl; build --pgo=given"#,
+        objcopy --add-section __llvm_prf_cnts=tools/cargo $built/aspenctl
+        trap 'rm target/packages/*.profdata' EXIT; build --pgo=given"#,
         // That check comes after the one of the profile.
         "aspenctl is instrumented",
     );
