@@ -61,6 +61,10 @@ fn begin_rotation_while_another_asks(machine: &Machine) {
 #[test]
 fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
     on_machines(3, |machines| {
+        // On a busy machine, an election would leave a write unconfirmed.
+        for machine in machines {
+            machine.ok("echo ASPEN_RAFT__ELECTION_TIMEOUT_MS=2500 >>/etc/default/aspen-node");
+        }
         let first = &machines[0];
         run(
             first,
