@@ -4,9 +4,6 @@
 //! and does not save the state of the page allocator. The price is that redb must read the whole file
 //! at a start after a kill, which takes 0.2 to 0.5 s per 300 MB. Once the log is [long](LONG_BYTES),
 //! each commit saves that state with a second fdatasync, and such a start reads next to nothing.
-//!
-//! A purge rewrites the page with the oldest remaining entries. If that page was corrupted since the last
-//! scrub, it gets a valid checksum.
 
 use std::fs::File;
 use std::io;
@@ -52,6 +49,9 @@ pub(super) const LONG_BYTES: u64 = if cfg!(test) { 2 << 20 } else { 352 << 20 };
 /// A file larger than this has held a long log. redb would never give that space back, so a purge
 /// replaces the file with a copy.
 const OVERSIZED_BYTES: u64 = 3 * LONG_BYTES;
+
+/// A deletion in redb rewrites the page of 4 KiB where it ends, and may merge that page with the next.
+const REWRITTEN_BYTES: u64 = 16 << 10;
 
 /// The open file.
 pub(super) struct LogFile {
@@ -276,6 +276,13 @@ impl LogFile {
             ControlFlow::Continue(())
         })?;
         Ok(records)
+    }
+
+    /// Whether the pages that a deletion up to `upto` rewrites are intact. redb does not verify them, and
+    /// would give a corrupt entry a valid checksum.
+    pub(super) fn is_intact_after(&self, upto: LogId) -> bool {
+        self.read(upto.index + 1, u64::MAX, REWRITTEN_BYTES, true)
+            .is_ok()
     }
 
     /// Whether to purge by copying: the file is oversized, the disk has room for a copy, and no copy has

@@ -55,6 +55,8 @@ impl FlushBatch {
         let purge_by_copy = self
             .purge
             .filter(|upto| ends_corruption(upto) || !is_long && file.is_worth_copying());
+        let purge_in_place = self.purge.filter(|_| purge_by_copy.is_none());
+        let may_delete = purge_in_place.is_some_and(|upto| file.is_intact_after(upto));
         let written = file.write(is_long, |tables| {
             for change in &self.changes {
                 apply(tables, change)?;
@@ -66,11 +68,14 @@ impl FlushBatch {
                 Some(mark) => drop(tables.meta.insert(MARK, &*mark.encode())?),
                 None => wal::retire(&mut tables.meta)?,
             }
-            match self.purge {
-                Some(upto) if purge_by_copy.is_none() => {
-                    Ok(purge_step(tables, upto)?.then_some(upto))
+            match purge_in_place {
+                Some(upto) if may_delete => Ok(purge_step(tables, upto)?.then_some(upto)),
+                // The corrupt page stays for a scrub to report, and a later purge deletes the entries.
+                Some(upto) => {
+                    save_position(&mut tables.meta, LAST_PURGED, upto)?;
+                    Ok(Some(upto))
                 }
-                _ => Ok(None),
+                None => Ok(None),
             }
         });
         let mut purged = written.map_err(|error| LogError::of("write to", &file.path, error))?;

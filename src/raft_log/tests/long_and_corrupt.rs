@@ -94,3 +94,29 @@ fn a_scrub_finds_a_zeroed_page_and_a_purge_gets_rid_of_it() {
     assert_eq!(all(&log).len() as u64, 3 * BATCH);
     assert_eq!(log.meta("record").unwrap().unwrap(), b"kept");
 }
+
+#[test]
+fn a_purge_hides_no_corruption_in_the_entries_that_it_keeps() {
+    const CORRUPT: u64 = 123;
+    // In the page where the purge ends, and in the pages that redb may merge with that one.
+    for last_purged in CORRUPT - 8..CORRUPT {
+        let (_dir, path) = log_path();
+        append_batches(&open(&path), 0..1);
+        let mut bytes = std::fs::read(&path).unwrap();
+        let key = bytes.windows(7).position(|it| it == b"key 123").unwrap();
+        bytes[key + 100] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+
+        let log = open(&path);
+        wait(|done| log.purge(id(1, last_purged), done));
+        drop(log);
+        let log = open(&path);
+        assert_eq!(log.bounds().last_purged, Some(id(1, last_purged)));
+        let read = log.read(CORRUPT..CORRUPT + 1, u64::MAX);
+        assert!(matches!(read, Err(LogError::Corrupt { .. })), "{read:?}");
+
+        wait(|done| log.purge(id(1, 199), done));
+        log.scrub_entries(0, &|| false).unwrap();
+        assert_eq!(all(&log).len() as u64, BATCH - 200);
+    }
+}
