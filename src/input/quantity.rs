@@ -127,6 +127,7 @@ mod tests {
             ("2 mins", 120_000),
             ("1h30m", 5_400_000),
             ("1 day 1 hour", 90_000_000),
+            ("1.5d", 129_600_000),
         ] {
             assert_eq!(milliseconds(text), Ok(expected), "{text}");
         }
