@@ -330,10 +330,10 @@ fn leadership_is_handed_over_on_request_to_any_node() {
     assert!([409, 503].contains(&response.status), "{response:?}");
 }
 
-/// Runs the example of docs/operate/members.md for three hosts, with their addresses mapped to loopback.
+/// Runs the example of docs/get-started/cluster.md for three hosts, with their addresses mapped to loopback.
 #[test]
 fn the_documented_cluster_works_as_printed() {
-    let page = include_str!("../../docs/operate/members.md");
+    let page = include_str!("../../docs/get-started/cluster.md");
     let commands = common::manual::block(page, "openssl rand");
     let printed = common::manual::block(page, "[cluster.initial_members]");
     let dir = tempfile::tempdir().unwrap();

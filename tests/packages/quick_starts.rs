@@ -9,6 +9,7 @@ use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
+const CLUSTER: &str = include_str!("../../docs/get-started/cluster.md");
 const MEMBERS: &str = include_str!("../../docs/operate/members.md");
 
 /// Puts the Debian package where it lies in the clone.
@@ -77,16 +78,16 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         for machine in &machines {
             run_in_clone(machine, install);
         }
-        run_in_clone(&machines[0], block(MEMBERS, "openssl rand"));
-        run_in_clone(&machines[0], block(MEMBERS, "scp -p"));
+        run_in_clone(&machines[0], block(CLUSTER, "openssl rand"));
+        run_in_clone(&machines[0], block(CLUSTER, "scp -p"));
         for (machine, id) in machines.iter().zip(IDS) {
             // The id and the listeners differ between the machines.
-            let config = block(MEMBERS, "[cluster.initial_members]")
+            let config = block(CLUSTER, "[cluster.initial_members]")
                 .replace("id = 1 ", &format!("id = {id} "))
                 .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
             machine.write("/etc/aspen/config.toml", config);
         }
-        let start = block(MEMBERS, "systemctl enable");
+        let start = block(CLUSTER, "systemctl enable");
         for at in [2, 0, 1] {
             run_in_clone(&machines[at], start);
         }

@@ -208,7 +208,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Bool,
         "Whether a node without data waits to be added to a cluster instead of forming one.",
     )
-    .more("`aspenctl members add` on a member [adds it](../operate/members.md#adding-a-node-manually). Leave this set afterwards.")
+    .more("`aspenctl members add` on a member [adds it](../operate/members.md#adding-a-node). Leave this set afterwards.")
     .with_default("false"),
     Key::new(
         "cluster.secret",
