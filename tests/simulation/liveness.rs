@@ -141,7 +141,8 @@ fn raise_feature_level(world: &mut World) {
 fn a_quorum_serves_beside_random_lasting_faults() {
     const NAME: &str = "liveness::a_quorum_serves_beside_random_lasting_faults";
     let Some(seed) = crate::only_seed() else {
-        return crate::run_seeds(NAME, times(4, 500).into());
+        let few = if common::seed::is_sampled() { 2 } else { 4 };
+        return crate::run_seeds(NAME, times(few, 500).into());
     };
     let run = Run {
         nodes: Some(if seed % 2 == 0 { 3 } else { 5 }),

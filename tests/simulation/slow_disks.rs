@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use common::load::times;
-use common::seed::seed;
+use common::seed::{choose, seed};
 use rand::RngExt as _;
 
 use crate::disk::QUICK;
@@ -77,7 +77,7 @@ pub(crate) fn any_sync_time(world: &mut World) -> Range<u64> {
 
 #[test]
 fn a_cluster_with_any_slow_syncs_soon_has_a_leader_that_stays_and_serves() {
-    for offset in 0..times(3, 30) {
+    for offset in choose(1, 0..times(3, 30)) {
         on_cluster(
             seed() + u64::from(offset),
             None,
@@ -196,7 +196,7 @@ fn leadership_rests_if_no_quorum_has_better_disks() {
             off(world, followers[2], true);
         },
     ];
-    for fault in faults {
+    for fault in choose(2, faults) {
         let five = Run {
             nodes: Some(5),
             ..Run::default()
