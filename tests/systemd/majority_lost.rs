@@ -39,11 +39,11 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         let [_status, _stop, found, start] = &steps[..] else {
             panic!("too few steps");
         };
-        cluster[3].ok(found);
+        cluster[3].ok(&format!("{found} --yes"));
         cluster[3].ok(start);
         wait_until_ready(api(3));
         for id in [1, 2] {
-            // As in "Replacing a member manually".
+            // As in "Replacing a member", without a cluster file.
             cluster[id].ok(r"mkdir /root/former; mv /var/lib/aspen/* /root/former
                  sed -i '/^ *\[cluster]/a join = true' /etc/aspen/config.toml");
             cluster.systemctl("start", id);
