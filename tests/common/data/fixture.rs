@@ -99,7 +99,7 @@ pub fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The sets that releases wrote, oldest first.
-pub const RELEASES: [&str; 10] = [
+pub const RELEASES: [&str; 11] = [
     "release-0.1.0",
     "release-0.2.0",
     "release-0.3.0",
@@ -110,6 +110,7 @@ pub const RELEASES: [&str; 10] = [
     "release-0.8.0",
     "release-0.9.0",
     "release-1.0.0",
+    "release-1.1.0",
 ];
 /// Those whose `aspenctl` changes a machine.
 pub const RELEASES_WITH_MACHINES: &[&str] = RELEASES.split_at(4).1;
