@@ -4,6 +4,7 @@
 //! those that [`OpenAccess`] gives to its [`Origin`]. The tests have the result for every route.
 
 use crate::config::settings::{ClientSection, HttpSection};
+use crate::http::routes::legacy::paths as legacy_paths;
 use crate::model::entry::Plain;
 
 pub(super) enum TokenRole {
@@ -119,22 +120,16 @@ fn is_legacy_access(permission: Permission<'_>) -> bool {
     )
 }
 
-/// Whether a listener on loopback serves `path` under any `Host`. `permission` is what the path needs, and
-/// the request must still have it.
+/// Whether a listener on loopback serves `path` under any `Host`, to a request without `Origin`. The request
+/// must still have the permission for that path.
 ///
 /// The legacy release did not check `Host`, so a proxy before it may send any. A web page can do the same
-/// by DNS rebinding. So this holds only for a node that `has_legacy_data`, and only for the routes for
-/// keys and monitoring: the page gains nothing that it could not do to the legacy node.
-pub(crate) fn allows_any_host(
-    has_legacy_data: bool,
-    path: &str,
-    permission: Option<Permission<'_>>,
-) -> bool {
+/// by DNS rebinding. So this holds only for a node that `has_legacy_data`, and only for that release's
+/// routes for keys and monitoring. Those for keys need a POST, to which a browser adds `Origin`.
+pub(crate) fn allows_any_host(has_legacy_data: bool, path: &str) -> bool {
     let is_legacy_route = matches!(path, "/health" | "/metrics")
-        || matches!(
-            permission,
-            Some(Permission::GetOrPut | Permission::LegacyStatus)
-        );
+        || legacy_paths::is_for_keys(path)
+        || legacy_paths::is_for_monitoring(path);
     has_legacy_data && is_legacy_route
 }
 

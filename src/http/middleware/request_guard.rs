@@ -104,7 +104,10 @@ impl RequestGuard {
         let has_foreign_host = self.local_only && !hosts.iter().all(is_local);
         let path = request.uri().path();
         let permission = required_permission(request.method(), path);
-        if has_foreign_host && !allows_any_host(self.access.has_legacy_data(), path, permission) {
+        if has_foreign_host
+            && (request.headers().contains_key(header::ORIGIN)
+                || !allows_any_host(self.access.has_legacy_data(), path))
+        {
             let message = "the Host header names neither this machine's loopback address nor \
                            localhost; a proxy must send Host: localhost";
             return Err(ApiError::new(Code::HostNotAllowed, message));

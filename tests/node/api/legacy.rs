@@ -207,10 +207,12 @@ fn a_former_legacy_node_serves_its_clients_under_any_host_and_nothing_else() {
         "1"
     );
     let foreign = |method, path| request(address, method, path, &[("Host", "kv.example.org")]);
-    for path in ["/health", "/metrics", "/leader", "/api/kv/a"] {
+    for path in ["/health", "/metrics", "/leader"] {
         assert_eq!(foreign("GET", path).status, 200, "{path}");
     }
     for (method, path) in [
+        ("GET", "/api/kv/a"),
+        ("PUT", "/api/kv/a"),
         ("DELETE", "/api/kv/a"),
         ("GET", "/api/keys"),
         ("GET", "/admin/backup"),
@@ -218,7 +220,13 @@ fn a_former_legacy_node_serves_its_clients_under_any_host_and_nothing_else() {
     ] {
         assert_eq!(foreign(method, path).status, 403, "{path}");
     }
-    let with_ttl = ask("PUT", "/api/kv/a", json!({"value": "2", "ttl": 1}));
-    assert_eq!(with_ttl.status, 401, "{with_ttl:?}");
+    // A page that has rebound its own name to loopback.
+    let of_page = [
+        ("Host", "kv.example.org"),
+        ("Origin", "http://kv.example.org"),
+    ];
+    for path in ["/read", "/write"] {
+        assert_eq!(request(address, "POST", path, &of_page).status, 403);
+    }
     node.stop().with(0);
 }

@@ -130,14 +130,14 @@ fn every_route_admits_exactly_the_callers_of_its_row() {
             let admits = |open, role, origin| {
                 required_permission(&method, path).is_none_or(|it| allows(open, role, origin, it))
             };
-            let permission = required_permission(&method, path);
-            let is_new = ["/", "/livez", "/readyz", "/status"].contains(&path.as_str());
+            let is_new = ["/", "/livez", "/readyz", "/status"].contains(&path.as_str())
+                || path.starts_with("/api/");
             assert_eq!(
-                allows_any_host(true, path, permission),
+                allows_any_host(true, path),
                 admitted.contains('r') && !is_new,
                 "{method} {path} under a foreign Host"
             );
-            assert!(!allows_any_host(false, path, permission));
+            assert!(!allows_any_host(false, path));
             for (settings, letters) in NODES {
                 let origins = [
                     Origin::Remote,
