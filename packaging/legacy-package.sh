@@ -9,6 +9,7 @@
 root=${DPKG_ROOT:-}
 units=$root/etc/systemd/system
 state=$root/var/lib/misc/aspen-package
+dpkg_dir=${DPKG_ADMINDIR:-$root/var/lib/dpkg}
 programs='/usr/bin/aspen-node /usr/bin/aspen-migrate'
 
 has_systemd() { [ -z "$root" ] && [ -d /run/systemd/system ] && ! systemd-detect-virt -q --chroot; }
@@ -40,10 +41,12 @@ has_packaged_layout() {
   [ ! -e "$data/metadata.redb" ] && { [ -e "$data/state-machine.redb" ] || [ -e "$data/state-machine.db" ]; }
 }
 
+# is_first: whether no release of these packages was installed before. The script that runs first records it.
+is_first() { [ -e "$state/first" ]; }
+
 # keep_legacy_files [first]: keeps the programs and units that the package is about to replace. `first`
-# means that no release of these packages is installed. Begins a new list of what is to be undone.
+# means that no files of these packages are installed.
 keep_legacy_files() {
-  mkdir -p "$state" "$units" && : >"$state/undo" || return
   for program in $programs; do
     ! is_foreign "$program" || copy "$root$program" "$root$program.legacy" || return
   done
@@ -84,21 +87,23 @@ put_shared_files() {
   rm -f "$state/undo"
 }
 
-# prepare_units [first]: has the legacy units run this release, and prints the next step. The first start
-# of a new node decides which cluster its data belongs to, so the package leaves it to the operator.
-prepare_units() {
-  advice=$(! has_systemd || aspenctl upgrade --prepare-units) || :
-  if [ "$advice" ]; then
-    echo "$advice"
-  elif [ "${1:-}" = first ]; then
-    echo "No node was started. For a new one, look at /etc/aspen/config.toml, then: systemctl enable --now aspen-node"
-  fi
+# finish_installation: all that waits until our files are in place, and those of a replaced package are gone.
+finish_installation() {
+  first=$(! is_first || echo first)
+  "$root/usr/libexec/aspen/set-up" "$first"
+  # Only the first package enables the timer. From then on, that is the operator's choice.
+  [ -z "$first" ] || systemctl ${root:+"--root=$root"} -q --no-reload preset aspen-backup.timer || :
+  [ "$root" ] || /usr/libexec/aspen/check-host
+  ! has_systemd || /usr/libexec/aspen/restart-nodes "$first"
+  rm -f "$state/first" "$state/running"
+  rmdir "$state" 2>/dev/null || :
 }
 
 # may_give_back: false once this release has opened a node's data, unless that node was rolled back.
 # On such data, the legacy program would lose writes or start empty.
 may_give_back() {
-  [ -z "$(find "$root/etc/aspen-upgrade" "$units" -name '*.service.json' -o -name zz-aspenctl-package.conf 2>/dev/null)" ] || return
+  [ -z "$(find "$root/etc/aspen-upgrade" "$units" -name '*.service.json' -o -name zz-aspenctl-package.conf 2>/dev/null)" ] &&
+    [ -z "$(find "$root/etc/aspen-legacy" -name '*.files' 2>/dev/null)" ] || return
   [ -n "$(find "$units" -name zz-aspenctl-rollback.conf)" ] ||
     [ -z "$(find "$root/etc/aspen" "$root"/var/lib/aspen* "$root"/var/log/aspen* -maxdepth 3 \
       -name aspen.lock -o -name 'cluster-id-*' 2>/dev/null)" ]
@@ -112,6 +117,7 @@ give_back() {
       echo "The legacy program is not put back, since it could lose writes. It is kept as /usr/bin/aspen-node.legacy." >&2
     return 1
   fi
+  rm -rf "$root/etc/aspen-legacy"
   for file; do
     [ -e "$root$file.distrib" ] || [ -L "$root$file.distrib" ] || continue
     mv -T "$root$file.distrib" "$root$file"
@@ -145,23 +151,25 @@ status_of() {
   if [ "$manager" = dpkg ]; then dpkg-query -W -f '${Status} ${Version} ${db-fsys:Last-Modified}\n' "$@"; else rpm -qi "$@"; fi 2>/dev/null
 }
 
-# node_units: the names of the units that may run this release, with patterns for instances.
+# node_units: the names of the units that may run a node, with patterns for instances.
 node_units() {
-  echo aspen-node.service
-  echo 'aspen-node@*.service'
-  find "$units" -name zz-aspenctl-package.conf -o -name zz-aspenctl-keep-unit.conf |
-    sed -E 's|.*/([^/]*)\.d/[^/]*$|\1|; s/@\.service$/@*.service/'
+  {
+    echo /aspen-node.service
+    echo /aspen-node@.service
+    find "$root/etc/aspen-legacy" -name '*.service.json' | sed 's/\.json$//'
+    grep -lE '^ExecStart=.*(aspen-node|--node-id)' "$units"/*.service "$root"/usr/lib/systemd/system/*.service
+  } 2>/dev/null | sed 's|.*/||; s/@\.service$/@*.service/' | sort -u
 }
 
-# save PACKAGE...: records what a change of these legacy packages could take from the nodes: files,
-# the links that enable the units, and which units run.
+# save PACKAGE...: records what a change of these legacy packages could take from the nodes: files, the links
+# that enable the units, their users, and which units run.
 save() {
   install -d -m 700 "$state/files" || return
   files_of "$@" | grep -vE '^/(usr/share|usr/libexec/aspen|usr/lib/.build-id|var)/|^/etc/cron|/bin/aspen(-node|-migrate|ctl)$' >"$state/owned" || :
   {
     grep -E 'aspen|^/etc/|/systemd/system/' "$state/owned"
     grep '\.service$' "$state/owned" | while read -r unit; do grep -so '/[^ "]*' "$root$unit"; done | grep -Fxf - "$state/owned"
-    node_units | while read -r unit; do
+    { node_units; sed -n 's|.*/\([^/]*\.service\)$|\1|p' "$state/owned"; } | while read -r unit; do
       find "$units" -name "$unit" -o -path "$units/$unit.d/*"
     done
     find "$root/etc/aspen" "$root/etc/default/aspen-node" -maxdepth 1
@@ -170,10 +178,17 @@ save() {
       [ ! -L "$file" ] && [ ! -f "$file" ] || cp -Pp --parents --remove-destination "$file" "$state/files" || exit
     done
   ) || return
+  # passwd- and group- still have what a script has just removed.
+  { echo aspen; grep -rhE '^(User|Group)=' "$state/files" | cut -d= -f2; } | sort -u | while read -r name; do
+    grep -hs "^$name:" "$root/etc/group" "$root/etc/group-" | sed -nE '1s/^([^:]*):[^:]*:([^:]*):.*/g \1 \2/p'
+    grep -hs "^$name:" "$root/etc/passwd" "$root/etc/passwd-" | sed -nE '1s/^([^:]*):[^:]*:([^:]*:[^:]*):[^:]*:([^:]*):/u \1 \2 - \3 /p'
+  done >"$state/users"
+  ! has_systemd || systemctl list-units --plain --no-legend --type=service --state=active,activating,reloading |
+    cut -d' ' -f1 >>"$state/running"
   sync -f "$state"
 }
 
-# restore: puts back the files that have gone since `save`, and removes the masks that have come.
+# restore: puts back the files and users that have gone since `save`, and removes the masks that have come.
 restore() {
   [ -d "$state/files" ] || return 0
   { grep '\.service$' "$state/owned"; node_units; } | while read -r unit; do
@@ -186,51 +201,42 @@ restore() {
     rm -f "$root$file.rpmsave"
     echo "$file is kept: the node, or its rollback, may need it."
   done || return
+  [ ! -s "$state/users" ] || systemd-sysusers ${root:+"--root=$root"} - <"$state/users" || :
   sync -f "$units"
-  rm -r "$state/files" "$state/owned"
+  rm -rf "$state/files" "$state/owned" "$state/users"
 }
 
-# starts_legacy_program UNIT: such a unit is neither started nor enabled again.
-starts_legacy_program() {
-  ! systemctl show -P DropInPaths "$1" | grep -qE 'zz-aspenctl-(package|keep-unit)' && /usr/libexec/aspen/is-legacy "$1"
+# hold_scripts PACKAGE...: keeps dpkg from running their removal scripts, which could delete a node's data.
+hold_scripts() {
+  for package; do
+    for script in "$dpkg_dir/info/$package.prerm" "$dpkg_dir/info/$package.postrm"; do
+      [ ! -e "$script" ] || mv "$script" "$state" || return
+    done
+  done
 }
 
-# before_transaction PACKAGE... and after_transaction surround each run of dpkg or rpm. The scripts of
-# these legacy packages may stop, disable or mask the unit, which is our node's by now.
+# before_transaction PACKAGE... and after_transaction surround each run of dpkg or rpm. These legacy packages
+# may take their units, users and files along, which are our node's by now.
 before_transaction() {
   after_transaction
   [ $# -gt 0 ] || return 0
   [ "$(status_of "$@")" ] || return 0
   save "$@" || return
-  if has_systemd; then
-    node_units | xargs -d '\n' systemctl list-units --plain --no-legend --state=active,activating,reloading |
-      while read -r unit _; do starts_legacy_program "$unit" || echo "$unit"; done >"$state/running"
-    for link in "$state/files$units"/*.wants/*; do
-      [ ! -L "$link" ] || ! starts_legacy_program "${link##*/}" || rm "$link"
-    done
-  fi
   status_of "$@" >"$state/status"
   echo "$@" >"$state/packages"
+  [ "$manager" = rpm ] || hold_scripts "$@"
 }
 
 after_transaction() {
   [ -e "$state/packages" ] || return 0
   # shellcheck disable=SC2046
-  if [ "$(status_of $(cat "$state/packages"))" != "$(cat "$state/status")" ]; then
+  if [ "$(status_of $(cat "$state/packages"))" = "$(cat "$state/status")" ]; then
+    find "$state" -maxdepth 1 -name '*.p*rm' -exec mv -n {} "$dpkg_dir/info" \;
+  else
     restore || return
-    ! has_systemd || start_stopped_nodes <"$state/running"
+    find "$state" -maxdepth 1 -name '*.p*rm' | sed 's|.*/\(.*\)|\1 was not run, because it could harm the node.|'
+    ! has_systemd || aspenctl upgrade --prepare-units
   fi
-  rm -rf "$state/packages" "$state/status" "$state/running" "$state/files" "$state/owned"
+  (cd "$state" && rm -rf packages status running files owned users ./*.p*rm)
   rmdir --ignore-fail-on-non-empty "$state"
-}
-
-start_stopped_nodes() {
-  # A purge may have deleted the user.
-  systemd-sysusers aspen.conf
-  systemctl daemon-reload
-  while read -r unit; do
-    ! systemctl -q is-active "$unit" || continue
-    echo "The legacy package has stopped $unit. Starting it again."
-    systemctl start "$unit"
-  done
 }

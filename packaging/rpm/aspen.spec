@@ -14,6 +14,8 @@
 %global functions manager=rpm; . /usr/share/aspen/legacy-package.sh
 
 Name:           aspen
+# A legacy package of our name may have any version, such as a date. The epoch sorts ours above it.
+Epoch:          1
 Version:        %{aspen_version}
 Release:        1
 Summary:        Raft key-value node that migrates its legacy data by itself
@@ -67,17 +69,22 @@ done
 # renamed when the package is erased: installed again, the node would be another one.
 #
 # The markers tell later scriptlets what was there before. Should the transaction break off, the next one goes on.
+%pretrans -p <lua>
+local marker = io.open("/run/aspen-installing", "w")
+if marker then marker:close() end
+
 %pre
-[ -e /usr/libexec/aspen/restart-nodes ] || touch /run/aspen-first-package
-[ "$1" -ge 2 ] || touch /run/aspen-first-installation
-touch /run/aspen-installing || :
+mkdir -p /var/lib/misc/aspen-package
+[ -e /usr/libexec/aspen/restart-nodes ] || touch /var/lib/misc/aspen-package/first
+exit 0
 
 %post
 %{functions}
-first=$([ ! -e /run/aspen-first-package ] || echo first)
+mkdir -p "$state" "$units"
+: >"$state/undo"
 # A legacy package of our own name loses its files after this scriptlet.
-[ "$1" -eq 1 ] || [ -z "$first" ] || save aspen
-if ! keep_legacy_files $first; then
+[ "$1" -eq 1 ] || ! is_first || save aspen
+if ! keep_legacy_files $(! is_first || echo first); then
   undo
   echo "The legacy files could not be kept, so they are not replaced. Fix the cause, and reinstall the package." >&2
   exit 1
@@ -85,49 +92,49 @@ fi
 put_shared_files %{originals} %{shared_files} || exit
 systemd-sysusers aspen.conf
 ! has_systemd || journalctl --update-catalog
-if [ "$1" -ge 2 ]; then prepare_units; else prepare_units first; fi
-# The scriptlets of an older package of this name are still to run, when its files are gone. They must restart no node.
-if has_systemd && [ -e "$state/owned" ]; then
-  for unit in aspen-node.service $(sed -n 's|.*/\([^/]*\.service\)$|\1|p' "$state/owned"); do
-    mkdir -p "/run/systemd/system/$unit.d"
-    printf '[Unit]\nRefuseManualStart=yes\n' >"/run/systemd/system/$unit.d/aspen-installing.conf"
-  done
-  systemctl daemon-reload
-fi
 exit 0
 
-# Only now are the files of the package that was replaced gone.
+# The scriptlets of such a package run between these two, and must neither stop nor restart its node. With this
+# variable, systemctl skips such commands, and reports success.
+%triggerun -p <lua> -- aspen < 1:0
+if posix.access("/var/lib/misc/aspen-package/first") then posix.setenv("SYSTEMD_OFFLINE", "1") end
+
+%triggerpostun -p <lua> -- aspen < 1:0
+if posix.access("/var/lib/misc/aspen-package/first") then posix.unsetenv("SYSTEMD_OFFLINE") end
+
 %posttrans
+# Only now are the files of the package that was replaced gone.
 %{functions}
-rm -f /run/systemd/system/*.d/aspen-installing.conf /run/aspen-installing
+unset SYSTEMD_OFFLINE
+rm -f /run/aspen-installing
 [ -e "$state/packages" ] || restore
-rmdir "$state" 2>/dev/null
 is_ours /usr/bin/aspen-node || exit 1
 systemd-tmpfiles --create aspen.conf
-first=$([ ! -e /run/aspen-first-package ] || echo first)
-first_installation=$([ ! -e /run/aspen-first-installation ] || echo first)
-/usr/libexec/aspen/set-up $first
-/usr/libexec/aspen/check-host
-/usr/libexec/aspen/restart-nodes $first_installation
-rm -f /run/aspen-first-package /run/aspen-first-installation
-# Only the first package with the timer enables it. From then on, that is the operator's choice.
-if [ "$first" ]; then
-  systemctl -q --no-reload preset aspen-backup.timer
-  ! has_systemd || ! systemctl -q is-enabled aspen-backup.timer || systemctl start aspen-backup.timer
-fi
+finish_installation
+[ -z "$first" ] || ! has_systemd || ! systemctl -q is-enabled aspen-backup.timer || systemctl start aspen-backup.timer
 exit 0
 
 %preun
 %{functions}
 # An earlier release has no trigger that would do this.
 after_transaction
-if [ "$1" -eq 0 ] && has_systemd; then
-  /usr/libexec/aspen/stop-nodes
-  systemctl --no-reload disable aspen-backup.timer || :
-  for link in /etc/systemd/system/*.wants/aspen-node.service /etc/systemd/system/*.wants/aspen-node@?*.service; do
-    [ ! -L "$link" ] || /usr/libexec/aspen/is-legacy "${link##*/}" || systemctl --no-reload disable "${link##*/}" || :
-  done
+# Only this scriptlet can keep a package from being replaced, and it runs once the other one is installed.
+if rm /run/aspen-not-replaced 2>/dev/null; then
+  echo "This package stays. To have rpm forget the legacy one, run:" >&2
+  rpm -q aspen | grep -vFx aspen-%{version}-%{release}.%{_arch} | sed 's/^/    rpm -e --justdb --noscripts --notriggers /' >&2
+  exit 1
 fi
+if has_systemd && { [ "$1" -eq 0 ] || is_foreign /usr/bin/aspen-node; }; then
+  aspenctl upgrade --stop-nodes
+  systemctl --no-reload disable aspen-backup.timer || :
+fi
+[ "$1" -eq 0 ] || exit 0
+for link in "$units"/*.wants/aspen-node.service "$units"/*.wants/aspen-node@?*.service; do
+  unit=${link##*/}
+  # A unit with a file in /etc is a legacy one, or the operator's.
+  [ ! -L "$link" ] || [ -f "$units/$unit" ] || [ -f "$units/$(echo "$unit" | sed 's/@.*/@.service/')" ] ||
+    systemctl --no-reload disable "$unit" || :
+done
 
 %postun
 [ "$1" -eq 0 ] || exit 0
@@ -138,11 +145,16 @@ for file in %{shared_files}; do ! is_ours "$file" || rm "$file"; done
 give_back %{shared_files}
 ! has_systemd || systemctl daemon-reload || :
 
-# A legacy package of another name has overwritten our files. The priority runs this before its %%post.
+# A legacy package has overwritten our files. The priority runs this before its %%post.
 %filetriggerin -P 2000000 -- %{shared_files} /lib/systemd/system/aspen-node
 %{functions}
-# Not for this package itself, or for another version that replaces it.
-[ -e /run/aspen-installing ] || [ "$(rpm -q aspen | wc -l)" -gt 1 ] || put_shared_files %{originals} %{shared_files}
+[ ! -e /run/aspen-installing ] || exit 0
+# A package of our own name replaces this one, unless it is the legacy one, and that would lose writes.
+if [ "$(rpm -q aspen | wc -l)" -gt 1 ]; then
+  is_foreign /usr/bin/aspen-node && has_systemd && ! aspenctl upgrade --check-replacement || exit 0
+  touch /run/aspen-not-replaced
+fi
+put_shared_files %{originals} %{shared_files}
 
 # These run for any package: rpm 4.18 matches the first trigger only by directory, and the second only by one path.
 %transfiletriggerun -- /
@@ -183,5 +195,5 @@ after_transaction || :
 /usr/lib/debug/.build-id
 
 %changelog
-* %{aspen_date} %{aspen_maintainer} - %{version}-1
+* %{aspen_date} %{aspen_maintainer} - 1:%{version}-1
 - What is new is in /usr/share/doc/aspen/CHANGELOG.md.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args as _, FromArgMatches as _};
 use serde::{Deserialize, Serialize};
 
+use super::legacy_unit::{SERVICE_VARIABLE, variables_of_drop_in};
 use super::sources::config_file;
 use super::{
     CREDENTIAL_STORES, ConfigError, ConfigProblem, DEFAULT_FILE, LegacyFlags, LoadedConfig, Loader,
@@ -26,7 +27,21 @@ pub(crate) struct Launch {
 impl Launch {
     /// Whether the command line has a flag of a node.
     pub(crate) fn has_flags(&self) -> bool {
-        !self.own_words(&parser()).is_empty()
+        !self.flag_words().is_empty()
+    }
+
+    /// The flags of a node on its command line, with their values.
+    pub(crate) fn flag_words(&self) -> Vec<&String> {
+        self.own_words(&parser())
+    }
+
+    /// Adds the variables that a wrapper in the legacy `unit` has cleared, as the node itself does.
+    pub(crate) fn add_variables_of_drop_in(&mut self, unit: &str) {
+        if !self.variables.contains_key(SERVICE_VARIABLE) {
+            for (name, value) in variables_of_drop_in(unit) {
+                self.variables.entry(name).or_insert(value);
+            }
+        }
     }
 
     /// The same with another configuration file, or with none.

@@ -65,7 +65,17 @@ impl Loader<'_> {
             skipped.extend(legacy_unit::skip_keys(&mut from_file));
         }
         let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
-        let prefixes = credential_prefixes(self.credential_stores, config_path, default_file);
+        let service_config = legacy_unit::service_config_in(variables).map(Path::to_owned);
+        let mut of_service = ConfigSource::default();
+        if let Some(path) = service_config
+            .as_ref()
+            .filter(|path| file.as_ref().is_none_or(|(own, _)| own != *path))
+        {
+            let is_check = !self.credential_stores.is_empty();
+            of_service = ConfigSource::passed_http_of_service(path, variables, reader, is_check)?;
+        }
+        let credentials_of = service_config.as_deref().unwrap_or(config_path);
+        let prefixes = credential_prefixes(self.credential_stores, credentials_of, default_file);
         let credentials = ConfigSource::credentials(variables, &prefixes);
         let environment = ConfigSource::environment(variables).with_secret_files(reader);
         let command_line =
@@ -85,6 +95,7 @@ impl Loader<'_> {
         };
 
         let mut given = [
+            of_service.fragments,
             from_file.fragments,
             from_id_file.fragments,
             credentials.fragments,
@@ -117,6 +128,7 @@ impl Loader<'_> {
         }
 
         let problems = [
+            of_service.problems,
             from_file.problems,
             from_id_file.problems,
             credentials.problems,
@@ -150,6 +162,7 @@ impl Loader<'_> {
             empty_variables,
             legacy,
             adopted_id,
+            service_config,
         };
         Ok((loaded, conflicts))
     }

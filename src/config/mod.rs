@@ -7,7 +7,8 @@
 //! - `keys` has the table of what may be set.
 //! - `sources` reads the values, checks each alone, and merges them by precedence.
 //! - `legacy_rules` reconciles the legacy release's settings; `legacy` has those that set no key.
-//! - `legacy_unit` reads the settings of a legacy unit by that release's rules.
+//! - `legacy_unit` reads the settings of a legacy unit by that release's rules, and `unit_note` is what
+//!   the package knows of such a unit.
 //! - `cross_key_checks` and `clients` find conflicts between values.
 //! - `loader` runs these steps.
 //! - `settings` and `values` have the types that the rest of the program sees.
@@ -51,6 +52,7 @@ pub(crate) mod tests;
 pub(crate) mod translate;
 pub(crate) mod unit_credentials;
 pub(crate) mod unit_file;
+pub(crate) mod unit_note;
 pub(crate) mod values;
 
 pub use self::sources::command_line::Overrides;
@@ -63,12 +65,13 @@ use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
 use self::settings::Settings;
 pub(crate) use self::sources::credentials::{
-    CREDENTIAL_STORES, CredentialUpdate, credential_update_file,
+    CREDENTIAL_STORES, CredentialUpdate, SERVICE_TABLE, credential_update_file,
 };
 use self::sources::fragments::{self, Fragment};
 pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;
 use crate::fs::durable;
+use crate::fs::names::with_suffix;
 use crate::os::exit::Exit;
 use crate::os::system_resources::remedy;
 
@@ -165,6 +168,8 @@ pub struct LoadedConfig {
     legacy: LegacySettings,
     /// The node's id, if it comes from the data directory.
     pub(crate) adopted_id: Option<u64>,
+    /// For a node in a legacy unit: the configuration file of the packaged service that it stands in for.
+    pub(crate) service_config: Option<PathBuf>,
 }
 
 impl LoadedConfig {
@@ -208,6 +213,15 @@ impl LoadedConfig {
         }
     }
 
+    /// The file from which a unit of ours loads the secret `key`. `None` for a configuration of any other.
+    pub(crate) fn stored_credential(&self, key: &str) -> Option<PathBuf> {
+        let default = Path::new(DEFAULT_FILE);
+        let file = self.service_config.as_ref().or(self.file.as_ref())?;
+        let stores = [Path::new(CREDENTIAL_STORES[0])];
+        let prefix = sources::credentials::credential_prefixes(&stores, file, default).pop()?;
+        (file.parent() == default.parent()).then(|| with_suffix(&prefix, key))
+    }
+
     /// Whether a source sets `key`, even to its default value.
     pub(crate) fn is_given(&self, key: &str) -> bool {
         self.given.iter().any(|it| it.path == key)
@@ -216,6 +230,12 @@ impl LoadedConfig {
     /// Whether neither a setting nor systemd names the data directory.
     pub(crate) fn has_default_data_dir(&self) -> bool {
         self.origin("node.data_dir") == Origin::Default.to_string()
+    }
+
+    /// The keys of the secrets that are set, those of clients too.
+    pub(crate) fn secret_keys(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.given.iter().filter(|it| it.key.secret);
+        secrets.map(|fragment| fragment.path.as_str())
     }
 
     /// The names of the variables that hold secrets.

@@ -47,7 +47,7 @@ impl LoadedConfig {
         };
         let (key_width, value_width) = (width(|row| &row.0), width(|row| &row.1));
 
-        let mut text = match &self.file {
+        let mut text = match self.file.as_ref().or(self.service_config.as_ref()) {
             Some(file) => format!("# The configuration is valid. File: {}\n", file.display()),
             None => "# The configuration is valid. No file was read.\n".into(),
         };

@@ -11,12 +11,14 @@ use super::keys::legacy_keys;
 use super::launch::Launch;
 use super::legacy::LegacySettings;
 use super::legacy_rules::fit_heartbeat;
-use super::legacy_unit::{BACKEND, LISTEN, is_legacy_default};
-use super::rewrite::NewSetting;
+use super::legacy_unit::{
+    BACKEND, LISTEN, concerns_protection, is_legacy_default, problems_of_protection,
+};
+use super::rewrite::{NewSetting, with_settings};
 use super::sources::config_file;
 use super::sources::fragments::{self, ConfigSource, Fragment};
 use super::values::{Backend, MIN_NODE_ID};
-use super::{ConfigError, DEFAULT_FILE, LoadedConfig};
+use super::{ConfigError, ConfigProblem, DEFAULT_FILE, LoadedConfig, ReadBy};
 
 const DATA_DIR: &str = "node.data_dir";
 
@@ -35,6 +37,8 @@ pub(crate) struct Translation {
     pub(crate) others: Vec<NewSetting>,
     /// The places and names of settings that cannot be read.
     pub(crate) skipped: Vec<String>,
+    /// The problems of those among them that were meant to protect the API.
+    pub(crate) lost_protection: Vec<ConfigProblem>,
     pub(crate) legacy: LegacySettings,
 }
 
@@ -58,6 +62,9 @@ impl Translation {
             return Err(ConfigError::Invalid(fatal));
         }
 
+        let mut lost_protection = problems_of_protection(&launch.os_variables());
+        let in_file = file.problems.iter().filter(|it| concerns_protection(it));
+        lost_protection.extend(in_file.cloned());
         let backend = value_of(&environment.fragments, BACKEND);
         let mut given = Vec::new();
         let mut skipped = Vec::new();
@@ -91,6 +98,7 @@ impl Translation {
             backend,
             others: others.collect(),
             skipped,
+            lost_protection,
             legacy,
         })
     }
@@ -120,6 +128,31 @@ fn value_of<T: serde::de::DeserializeOwned>(given: &[Fragment], key: &str) -> Op
     fragment.value.deserialize().ok()
 }
 
+/// The part of the packaged service's configuration `file` that is also for the node in a legacy unit, as a
+/// file of its own with all tokens in it. `None` if there is no such part.
+pub(crate) fn http_table_of(file: &Path) -> Result<Option<String>, ConfigError> {
+    let source = ConfigSource::http_of_service(file, ReadBy::Node)?;
+    if !source.problems.is_empty() {
+        return Err(ConfigError::Invalid(source.problems));
+    }
+    let launch = Launch {
+        directory: "/".into(),
+        ..Launch::default()
+    };
+    let fragments = source.fragments.iter();
+    let settings = Vec::from_iter(fragments.filter_map(|it| setting_of(it, &launch)));
+    if settings.is_empty() {
+        return Ok(None);
+    }
+    with_settings("", &settings).map(Some).map_err(|error| {
+        ConfigError::Invalid(vec![ConfigProblem {
+            place: file.display().to_string(),
+            key: None,
+            message: error.to_string(),
+        }])
+    })
+}
+
 fn setting_of(fragment: &Fragment, launch: &Launch) -> Option<NewSetting> {
     let key = &fragment.path;
     let value = &fragment.value;
@@ -147,7 +180,6 @@ fn setting_of(fragment: &Fragment, launch: &Launch) -> Option<NewSetting> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::config::rewrite::with_settings;
 
     fn translate(file: &str, variables: &[(&str, &str)], flags: &str) -> (Translation, PathBuf) {
         let dir = tempfile::tempdir().unwrap();

@@ -27,6 +27,7 @@ pub(crate) fn invocation_link(unit: &str) -> PathBuf {
 }
 
 /// Where a unit takes a credential from.
+#[derive(PartialEq, Eq)]
 pub(crate) struct CredentialSource {
     /// A path, or a name in the stores.
     name: PathBuf,

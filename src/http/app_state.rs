@@ -43,6 +43,8 @@ pub(super) struct LastReload {
     pub(super) refused: Option<String>,
     /// The changed settings that only a restart applies.
     pub(super) restart_needed: Vec<String>,
+    /// Says that other machines need no token, and how to change that. The start sets it too.
+    pub(super) open_api: Option<String>,
 }
 
 /// What the node is doing, as the API reports it.
@@ -262,6 +264,10 @@ impl AppState {
     pub(crate) fn set_restart_needed(&self, settings: &[&str]) {
         let settings = settings.iter().map(ToString::to_string);
         self.0.last_reload.write().restart_needed = settings.collect();
+    }
+
+    pub(crate) fn set_open_api(&self, notice: Option<String>) {
+        self.0.last_reload.write().open_api = notice;
     }
 
     pub(super) fn last_reload(&self) -> LastReload {

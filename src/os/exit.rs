@@ -81,7 +81,10 @@ pub(crate) fn cannot_listen(error: &std::io::Error) -> &'static str {
         std::io::ErrorKind::AddrNotAvailable => {
             "give an address that this machine has (`ip address`), and configure that address before the node starts"
         }
-        std::io::ErrorKind::PermissionDenied => "use a port above 1023",
+        std::io::ErrorKind::PermissionDenied => {
+            "use a port above 1023, or add these lines with `systemctl edit`: \
+             AmbientCapabilities=CAP_NET_BIND_SERVICE, CapabilityBoundingSet=CAP_NET_BIND_SERVICE and PrivateUsers=no"
+        }
         _ => "give another address",
     }
 }

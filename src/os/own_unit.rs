@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)] // it reads only /proc and the system's own directories
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -47,13 +48,33 @@ pub(crate) fn node_service() -> Option<&'static str> {
     enclosing.or(own_service())
 }
 
-/// What systemd has loaded for `service` of the settings that decide who can reach a socket. The text
+/// What systemd has loaded for `service` of the settings that decide who can reach a socket. The result
 /// is only for comparisons. `None` if systemd cannot be asked. This waits for another program.
-pub(crate) fn network_settings(service: &str) -> Option<Vec<u8>> {
+pub(crate) fn network_settings(service: &str) -> Option<BTreeSet<String>> {
     const PROPERTIES: &str = "--property=IPAddressAllow,IPAddressDeny,IPIngressFilterPath,\
         IPEgressFilterPath,BPFProgram,RestrictNetworkInterfaces,PrivateNetwork,NetworkNamespacePath,\
         JoinsNamespaceOf,Slice";
-    show(&format!("{service}.service"), PROPERTIES)
+    show(&format!("{service}.service"), PROPERTIES).map(|shown| assignments(&shown))
+}
+
+/// One `NAME=ITEM` for each item of a list, because systemd prints the items in a changing order.
+fn assignments(shown: &str) -> BTreeSet<String> {
+    let lists = shown.lines().filter_map(|line| line.split_once('='));
+    lists
+        .flat_map(|(name, list)| list.split(' ').map(move |item| format!("{name}={item}")))
+        .collect()
+}
+
+/// Whether systemd holds a descriptor for the next main process of this service, as it does during a
+/// restart. This waits for another program.
+pub(crate) fn has_stored_descriptor() -> bool {
+    let shown = enclosing_service().and_then(|name| {
+        show(
+            &format!("{name}.service"),
+            "--property=NFileDescriptorStore",
+        )
+    });
+    shown.is_some_and(|shown| shown.trim() != "NFileDescriptorStore=0")
 }
 
 /// The file of `unit`, and its drop-ins in their order. This waits for another program.
@@ -61,7 +82,6 @@ pub(crate) fn files_of(unit: &str) -> Vec<PathBuf> {
     let Some(shown) = show(unit, "--property=FragmentPath,DropInPaths") else {
         return usual_files_of(unit);
     };
-    let shown = String::from_utf8_lossy(&shown);
     let value = |name| shown.lines().find_map(|line| line.strip_prefix(name));
     let drop_ins = value("DropInPaths=").and_then(shlex::split);
     let mut files = Vec::from_iter(value("FragmentPath=").map(PathBuf::from));
@@ -93,14 +113,15 @@ fn usual_files_of(unit: &str) -> Vec<PathBuf> {
     own_file.into_iter().chain(drop_ins).collect()
 }
 
-fn show(unit: &str, properties: &str) -> Option<Vec<u8>> {
+fn show(unit: &str, properties: &str) -> Option<String> {
     let output = Command::new("/usr/bin/systemctl")
         .args(["show", properties, "--", unit])
         .env_clear()
         .stdin(Stdio::null())
         .output()
         .ok()?;
-    output.status.success().then_some(output.stdout)
+    let is_shown = output.status.success();
+    is_shown.then(|| String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// The outermost service in `/proc/self/cgroup`. A user's own units are all inside `user@UID`.
@@ -126,6 +147,13 @@ pub(crate) fn is_in_hidden_home(dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_order_of_an_ip_filter_is_no_change() {
+        let filter = assignments("IPAddressAllow=a b\nIPAddressDeny=c\n");
+        assert_eq!(filter, assignments("IPAddressAllow=b a\nIPAddressDeny=c\n"));
+        assert_ne!(filter, assignments("IPAddressAllow=a\nIPAddressDeny=b c\n"));
+    }
 
     #[test]
     fn a_users_own_unit_is_not_taken_for_the_system_unit_of_that_name() {

@@ -1,10 +1,12 @@
-//! What this node tells other members of `[http]`.
+//! What this node tells other members, and its operator, of `[http]`.
 
 use std::collections::BTreeMap;
 
+use crate::config::LoadedConfig;
 use crate::config::settings::HttpSection;
 use crate::config::values::Secret;
 use crate::http::ListenerAccess;
+use crate::os::own_unit;
 use crate::protocol::member_settings::{ApiProtection, RoleSummary, TokenDigest, hash_of_rights};
 
 /// `access` must have applied `http`.
@@ -46,6 +48,29 @@ pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProte
         roles,
         tokens,
     }
+}
+
+/// `None` unless other machines can use the keys without a token. `loaded` is the configuration of the start.
+pub(super) fn open_api_notice(loaded: &LoadedConfig, access: &ListenerAccess) -> Option<String> {
+    let listen = loaded.settings.http.listen;
+    if listen.ip().to_canonical().is_loopback() || !access.auth().are_keys_open() {
+        return None;
+    }
+    let (place, reload) = match (
+        loaded.stored_credential("http.token"),
+        own_unit::enclosing_service(),
+    ) {
+        (Some(file), Some(unit)) => (
+            file.display().to_string(),
+            format!("run `systemctl reload {unit}`"),
+        ),
+        _ => ("http.token".to_owned(), "reload the node".to_owned()),
+    };
+    Some(format!(
+        "the API on {listen} is open: other machines can get and set keys without a token. To close it, \
+         give the clients a token, put it into {place}, add an admin token for the backups, and {reload}: \
+         see \"Creating the tokens manually\" in /usr/share/doc/aspen/docs/operate/security.md"
+    ))
 }
 
 fn digests<'a>(tokens: impl Iterator<Item = &'a Secret>) -> Vec<TokenDigest> {

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use clap::Parser;
 
-use super::start_checks::{check_config, check_legacy_unit};
+use super::environment::environment;
+use super::start_checks::check_config;
 use crate::config::settings::Settings;
 use crate::config::{
     self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
@@ -98,7 +99,7 @@ impl NodeArguments {
             reader: ReadBy::Node,
             stored_id,
         };
-        let own = check_legacy_unit::environment();
+        let own = environment();
         let (loaded, conflicts) = loader.load(own.clone())?;
         // A check in a shell would otherwise compare the data with an ID that the service does not use.
         if self.check_config

@@ -71,10 +71,7 @@ pub(super) enum NodeError {
     #[error("{0}")]
     NeedsUpgrade(String),
     /// Any refusal of the first start in a legacy unit.
-    #[error(
-        "{}\nNo file was changed. If this legacy node needs more than a restart, run: aspenctl upgrade",
-        Chain(&**.0)
-    )]
+    #[error("{}\nNo file was changed.", Chain(&**.0))]
     InLegacyUnit(Box<NodeError>),
     /// The plan of the start has a problem.
     #[error(transparent)]

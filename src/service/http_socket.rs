@@ -11,6 +11,7 @@
 //! Without D-Bus, the node cannot ask systemd for those settings, so every restart makes a new socket. A socket
 //! that is passed on may escape systemd's IP accounting.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -102,7 +103,7 @@ pub(super) fn is_single_node(node: &Node) -> bool {
 /// A descriptor of the listening socket, which the next process may get.
 pub(super) struct SocketToPass {
     descriptor: OwnedFd,
-    settings_at_start: JoinHandle<Option<Vec<u8>>>,
+    settings_at_start: JoinHandle<Option<BTreeSet<String>>>,
 }
 
 impl SocketToPass {
@@ -116,10 +117,10 @@ impl SocketToPass {
 }
 
 /// `None` if the settings are unknown. Outside a system service, there are none.
-async fn network_settings() -> Option<Vec<u8>> {
+async fn network_settings() -> Option<BTreeSet<String>> {
     let query = PROCESS.run(|| match own_unit::enclosing_service() {
         Some(service) => own_unit::network_settings(service),
-        None => Some(Vec::new()),
+        None => Some(BTreeSet::new()),
     });
     tokio::time::timeout(QUERY_TIME, query).await.ok()?.ok()?
 }

@@ -7,7 +7,7 @@
 //! - `page_checksums`: waits while a database gets them.
 //! - `start_checks`: all checks before the first change, and the dry run that prints their result.
 //! - `progress`: how far a migration or a replay is, for all who ask.
-//! - `arguments`, `reload`: the command line and the configuration.
+//! - `arguments`, `environment`, `reload`: the command line, the variables and the configuration.
 //! - `api_protection`: what other members learn of the configuration.
 //! - `private_files`: closes the files with data or secrets to other users.
 //! - `record_cluster`, `record_members`: keep the cluster's ID and its members outside the data directory.
@@ -18,6 +18,7 @@
 
 mod api_protection;
 mod arguments;
+mod environment;
 mod error;
 mod failure;
 mod http_server;
@@ -50,7 +51,7 @@ use self::progress::{ProgressSinks, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 use self::start_checks::check_manual_start;
-pub(crate) use self::start_checks::dry_run_result::DryRunResult;
+pub(crate) use self::start_checks::dry_run_result::{DryRunResult, refusal_in_legacy_unit};
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
 use crate::config::LoadedConfig;

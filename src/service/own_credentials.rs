@@ -12,6 +12,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use super::environment::environment;
 use crate::config::keys_and_defaults::KEYS;
 use crate::config::unit_credentials::{CredentialSource, invocation_link};
 use crate::config::unit_file::UnitSettings;
@@ -59,8 +60,9 @@ fn credentials_where(
     loaded: &LoadedConfig,
     fails: fn(&CredentialSource, Option<&Path>, &str) -> bool,
 ) -> Option<(String, String)> {
-    let invocation = std::env::var_os("INVOCATION_ID").filter(|id| !id.is_empty());
-    let is_passed_by_aspenctl = invocation.is_some_and(|id| credential_update_file(id).exists());
+    let is_passed_by_aspenctl = environment().iter().any(|(name, id)| {
+        name == "INVOCATION_ID" && !id.is_empty() && credential_update_file(id).exists()
+    });
     if is_passed_by_aspenctl || !own_unit::has_systemd() {
         return None;
     }

@@ -114,6 +114,7 @@ impl Configuration {
         }
         self.throttle.set(loaded.settings.migration.share_percent);
         self.reload_tokens(&loaded.settings.http);
+        app_state.set_open_api(api_protection::open_api_notice(&self.loaded, &self.access));
         if node.is_some() {
             self.record_closed_keys(&loaded.settings.http);
         }

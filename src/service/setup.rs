@@ -3,16 +3,19 @@
 
 use std::net::TcpListener;
 use std::path::Path;
+use std::sync::Arc;
 
+use super::environment::environment;
 use super::error::NodeError;
 use super::http_socket::HttpSocket;
 use super::reload::{self, Configuration};
-use super::start_checks::{check_config, check_legacy_unit, check_manual_start, dry_run};
+use super::start_checks::{self, check_config, check_legacy_unit, check_manual_start, dry_run};
 use super::start_watchdog::StartWatchdog;
 use super::{Lifecycle, NodeArguments, own_credentials};
 use crate::config::{ConfigError, LoadedConfig, legacy_unit};
 use crate::fs::names::DataDir;
 use crate::http::ListenerAccess;
+use crate::migration::detect::request::PlanCaller;
 use crate::migration::detect::standalone;
 use crate::os::system_resources;
 use crate::os::systemd_notify::Notify;
@@ -31,15 +34,20 @@ pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup
     let inherited_socket = HttpSocket::inherit(notify);
     system_resources::prepare()?;
     let watchdog = StartWatchdog::start(notify).map_err(NodeError::WatchdogThread)?;
-    let loaded = match legacy_unit::value_in(&check_legacy_unit::environment()) {
+    let loaded = match legacy_unit::value_in(&environment()) {
         _ if arguments.check_config || arguments.dry_run => load_config(arguments, &watchdog)?,
         Some(found_in) => load_in_legacy_unit(arguments, &watchdog, Path::new(found_in))
             .map_err(|error| NodeError::InLegacyUnit(Box::new(error)))?,
         None => {
             check_legacy_unit::refuse_unprepared_unit()?;
-            load_config(arguments, &watchdog)?
+            let loaded = load_config(arguments, &watchdog)?;
+            check_legacy_unit::refuse_empty_stand_in(&loaded)?;
+            loaded
         }
     };
+    if arguments.check_config {
+        check_legacy_unit::check_stand_in(&loaded)?;
+    }
     let (access, certificate_warnings) = ListenerAccess::from_section(&loaded.settings.http)?;
 
     if arguments.check_config {
@@ -73,7 +81,8 @@ fn load_in_legacy_unit(
     found_in: &Path,
 ) -> Result<LoadedConfig, NodeError> {
     let loaded = load_config(arguments, watchdog)?;
-    check_legacy_unit::require_plain_start(&loaded, found_in)?;
+    let errors = || start_checks::run(&loaded, PlanCaller::Start, Arc::default()).1;
+    check_legacy_unit::require_plain_start(&loaded, found_in, errors)?;
     Ok(loaded)
 }
 

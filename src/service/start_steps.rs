@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Runtime;
 
+use super::api_protection::open_api_notice;
 use super::error::NodeError;
 use super::http_server::HttpServer;
 use super::log_replay::{self, ReplayWatcher};
@@ -218,6 +219,8 @@ impl Lifecycle {
         record_cluster::before_serving(&self.configuration, node).await;
         signals.mark_serving();
         self.watchdog.end();
+        let open_api = open_api_notice(&self.configuration.loaded, &self.configuration.access);
+        self.app_state.set_open_api(open_api.clone());
         self.app_state.set(NodePhase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
         let backend = storage.backend.name();
@@ -231,6 +234,14 @@ impl Lifecycle {
             ASPEN_DURATION_MS = milliseconds,
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
+        if let Some(notice) = open_api {
+            tracing::warn!(
+                target: "aspen::service::start_order",
+                MESSAGE_ID = events::API_OPEN,
+                ASPEN_HTTP_LISTEN = %address,
+                "Configuration: {notice}"
+            );
+        }
         let url = format!("{scheme}://{address}");
         let line = serve::first_status_line(&url, node);
         // Flush the text log before `READY=1`. An error here is a panic, which is logged already.

@@ -125,7 +125,7 @@ pub(crate) fn next(kind: Kind) -> Option<PathBuf> {
 
 const NEXT_DEB: &str = r#"
     dpkg-deb -R "$PACKAGE" tree
-    sed -i "s/^Version: .*/Version: $VERSION-1/" tree/DEBIAN/control
+    sed -i "s/^Version: .*/Version: 1:$VERSION-1/" tree/DEBIAN/control
     find tree/usr/share/aspen -maxdepth 1 -type f | while read -r template; do
       echo '# Of the next release.' >>"$template"
     done

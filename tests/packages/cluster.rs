@@ -46,7 +46,7 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
             }
         }
         let installed = cluster.on_all("dpkg-query -W -f '${Version}' aspen; dpkg --audit");
-        let version = format!("{}-1", artifacts::NEXT_VERSION);
+        let version = format!("1:{}-1", artifacts::NEXT_VERSION);
         assert!(
             installed.iter().all(|found| *found == version),
             "{installed:?}"

@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 58] = [
+const COMMON: [&str; 56] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspenctl",
@@ -47,10 +47,8 @@ const COMMON: [&str; 58] = [
     "/usr/lib/tmpfiles.d/aspen.conf",
     "/usr/libexec/aspen/backup-nodes",
     "/usr/libexec/aspen/check-host",
-    "/usr/libexec/aspen/is-legacy",
     "/usr/libexec/aspen/restart-nodes",
     "/usr/libexec/aspen/set-up",
-    "/usr/libexec/aspen/stop-nodes",
     "/usr/share/aspen/aspen-node.default",
     "/usr/share/aspen/config.toml",
     "/usr/share/aspen/grafana/aspen.json",

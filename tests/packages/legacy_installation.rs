@@ -181,7 +181,7 @@ fn no_package_stops_or_starts_a_legacy_node() {
         let leaves_alone = |script: &str| {
             let before = host.property("aspen-node", "MainPID");
             let output = host.ok(script);
-            assert!(output.contains("looks like a legacy node"), "{output}");
+            assert!(output.contains("is a legacy node"), "{output}");
             host.wait_until("test -z \"$(systemctl list-jobs --no-legend)\"");
             assert_eq!(host.property("aspen-node", "MainPID"), before, "{script}");
         };

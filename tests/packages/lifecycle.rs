@@ -175,17 +175,18 @@ fn the_package_can_be_downgraded() {
     host.dpkg("-i /root/next");
     host.ok("systemctl enable -q --now aspen-node");
     host.ok(PUT);
-    let before = host.snapshot("/etc");
+    let files = "/etc ! -path '/etc/needrestart/*'";
+    let before = host.snapshot(files);
     let output = host.dpkg("-i /root/this");
     // Debian 12 and 13 say it differently.
     let from = [
-        format!("downgrading aspen from {NEXT_VERSION}-1"),
-        format!("downgrading aspen ({NEXT_VERSION}-1)"),
+        format!("downgrading aspen from 1:{NEXT_VERSION}-1"),
+        format!("downgrading aspen (1:{NEXT_VERSION}-1)"),
     ];
     assert!(from.iter().any(|from| output.contains(from)), "{output}");
     assert_eq!(host.ok(GET), KEPT);
     assert_eq!(host.starts("aspen-node"), 2);
-    assert_eq!(host.snapshot("/etc"), before);
+    assert_eq!(host.snapshot(files), before);
 }
 
 /// This happens when the operator's connection breaks or the terminal is closed.
@@ -209,7 +210,7 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
     let start = host.property("aspen-node", "InvocationID");
     // It goes on once the package's script waits for it.
     host.ok(
-        "{ until pgrep -fx 'systemctl start aspen-node.service'; do sleep 0.1; done
+        "{ until pgrep -fx 'systemctl start -- aspen-node.service'; do sleep 0.1; done
            rm /run/hold; } >/dev/null 2>&1 &",
     );
     host.dpkg("--configure -a");
@@ -257,6 +258,46 @@ fn needrestart_restarts_a_node_whose_libraries_were_replaced_like_any_restart() 
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.property("aspen-node", "Result"), "success");
     assert_eq!(host.ok(GET), KEPT);
+}
+
+#[test]
+fn needrestart_spares_a_node_that_the_package_has_spared() {
+    let Some(host) = Host::running() else { return };
+    host.ok("echo 'of_earlier_release = 1' >>/etc/aspen/config.toml
+         echo '# Written by the package aspen. It was shorter.' >/etc/needrestart/conf.d/aspen.conf");
+    assert!(host.dpkg("-i /root/next").contains("refuses its settings"));
+    host.ok("needrestart -r a -m a </dev/null");
+    assert_eq!(host.starts("aspen-node"), 1);
+    host.ok(HEALTH);
+}
+
+#[test]
+fn a_purge_keeps_the_tokens_that_protect_the_data() {
+    let Some(host) = Host::running() else { return };
+    host.ok(PUT);
+    host.ok("sed -i 's/^#token = .*/token = \"0123456789abcdef0123\"/' /etc/aspen/config.toml");
+    host.dpkg("-P aspen");
+    host.dpkg("-i /root/this");
+    host.ok("systemctl start aspen-node");
+    let status = "curl -so /dev/null -w '%{http_code}' localhost:8080/api/keys";
+    assert_eq!(host.ok(status), "401");
+}
+
+#[test]
+fn status_says_what_does_not_start_by_itself() {
+    let Some(host) = Host::running() else { return };
+    assert!(!host.ok("aspenctl status").contains("systemctl enable"));
+    host.ok("systemctl disable -q aspen-node aspen-backup.timer");
+    let printed = host.ok("aspenctl status");
+    for note in printed
+        .lines()
+        .filter(|line| line.contains("systemctl enable"))
+    {
+        host.ok(note.rsplit_once("run: ").unwrap().1.trim_end_matches(')'));
+    }
+    host.ok("systemctl is-enabled aspen-node && systemctl is-enabled aspen-backup.timer");
+    host.ok("systemctl stop aspen-node; rm /var/lib/aspen/*");
+    assert!(host.printed("aspenctl status").contains("It holds no data"));
 }
 
 #[test]

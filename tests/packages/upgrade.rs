@@ -186,10 +186,12 @@ fn an_upgrade_does_not_prompt_and_restarts_a_running_node_once() {
     ] {
         let Some(host) = Host::running() else { return };
         host.ok(edit);
-        let before = host.snapshot("/etc");
+        // The package writes the rule for needrestart again.
+        let files = "/etc ! -path '/etc/needrestart/*'";
+        let before = host.snapshot(files);
         host.dpkg("-i /root/next");
         assert_eq!(host.state(), "ii");
-        assert_eq!(host.snapshot("/etc"), before);
+        assert_eq!(host.snapshot(files), before);
         host.ok(HEALTH);
         assert_eq!(host.starts("aspen-node"), 2);
         assert_eq!(host.property("aspen-node", "NRestarts"), "0");

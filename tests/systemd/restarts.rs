@@ -90,6 +90,14 @@ fn a_restart_after_a_change_of_the_ip_filter_makes_a_new_socket() {
     node.ok(SERVES);
 }
 
+#[test]
+fn a_check_before_the_start_takes_the_stored_socket_for_its_own() {
+    let Some(node) = running() else { return };
+    let checks = "ExecStartPre=aspen-node --check-config\nExecStartPre=aspen-node --dry-run";
+    assert!(listens_in_a_restart(&node, checks));
+    node.ok(SERVES);
+}
+
 /// As in a downgrade: the earlier release binds the port itself.
 #[test]
 fn a_unit_that_has_lost_its_store_finds_the_port_free() {

@@ -7,6 +7,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 
 use crate::config::backup_origins::ORIGINS_DIR;
+use crate::config::unit_note::{UnitNote, record_dir};
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::fs::durable;
 use crate::os::{mounts, own_unit};
@@ -31,7 +32,8 @@ pub(super) fn to_write(config: &LoadedConfig) -> Vec<PathBuf> {
 
 fn all(config: &LoadedConfig) -> Vec<PathBuf> {
     let beside_config = config.regular_file().map(durable::parent);
-    let mut places = Vec::from_iter(beside_config.and_then(|dir| std::path::absolute(dir).ok()));
+    let mut places = Vec::from_iter(of_legacy_unit(config));
+    places.extend(beside_config.and_then(|dir| std::path::absolute(dir).ok()));
     let of_unit = [
         "CONFIGURATION_DIRECTORY",
         "STATE_DIRECTORY",
@@ -59,6 +61,12 @@ fn all(config: &LoadedConfig) -> Vec<PathBuf> {
     shared.retain(|place| !is_temporary(data_dir) || is_temporary(place));
     places.extend(shared);
     places
+}
+
+/// Root makes this directory before each start.
+fn of_legacy_unit(config: &LoadedConfig) -> Option<PathBuf> {
+    let note = UnitNote::standing_in_for(config.service_config.as_deref()?)?;
+    Some(record_dir(&note.unit)).filter(|dir| durable::is_dir(dir))
 }
 
 /// The first directory in a variable.

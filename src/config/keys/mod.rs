@@ -4,4 +4,5 @@
 pub(crate) mod key_names;
 pub(crate) mod keys_and_defaults;
 pub(crate) mod legacy_keys;
+pub(crate) mod protection_names;
 pub(crate) mod value_types;

@@ -25,12 +25,15 @@ const MAX_UPDATE_BYTES: u64 = 1 << 20;
 /// Credentials that replace those of the start, by key. `None` removes one.
 pub(crate) type CredentialUpdate = BTreeMap<String, Option<String>>;
 
+/// The key of a [`CredentialUpdate`] that is no credential, but a file of settings: see `service_file`.
+pub(crate) const SERVICE_TABLE: &str = "http";
+
 /// The file of the [`CredentialUpdate`] for the service that has this `$INVOCATION_ID`, as JSON.
 pub(crate) fn credential_update_file(invocation: impl AsRef<Path>) -> PathBuf {
     Path::new("/run/aspen-credentials").join(invocation)
 }
 
-fn read_update(variables: &[(OsString, OsString)]) -> io::Result<CredentialUpdate> {
+pub(super) fn read_update(variables: &[(OsString, OsString)]) -> io::Result<CredentialUpdate> {
     let invocation = variables
         .iter()
         .find(|(name, value)| name == "INVOCATION_ID" && !value.is_empty());

@@ -34,6 +34,10 @@ pub(crate) struct LocalFacts {
     pub(crate) stopped_cluster: Option<String>,
     pub(crate) cluster_file: Option<PathBuf>,
     pub(crate) failed_backup: Option<String>,
+    /// What is no problem now, but leaves the operator something to do.
+    pub(crate) notes: Vec<String>,
+    /// For each legacy node: what its next start would do, and how to finish its upgrade.
+    pub(crate) verdicts: Vec<String>,
 }
 
 /// Finds the members, and the problems that are not those of one member.
@@ -167,15 +171,13 @@ pub(crate) fn status(
         );
         rows.push(row(id, member_list.leader, member, node));
     }
-    let notes: Vec<_> = survey
-        .nodes
-        .values()
-        .flat_map(|node| {
-            note_on_restart(node)
-                .into_iter()
-                .chain(notes_on_corruption(node))
-        })
-        .collect();
+    let mut notes = local.notes.clone();
+    for (id, node) in &survey.nodes {
+        notes.extend(note_on_restart(node));
+        notes.extend(notes_on_corruption(node));
+        let open_api = node.status.open_api.as_ref();
+        notes.extend(open_api.map(|notice| format!("node {id}: {notice}")));
+    }
     if json {
         output::json(&json!({
             "leader": member_list.leader,
@@ -183,6 +185,7 @@ pub(crate) fn status(
             "problems": problems,
             "unasked": unasked,
             "notes": notes,
+            "verdicts": local.verdicts,
         }))?;
     } else {
         print_table(rows)?;
@@ -199,6 +202,9 @@ pub(crate) fn status(
         }
         for note in notes.iter().chain(&unasked) {
             output::line(&format!("({note})"))?;
+        }
+        for verdict in &local.verdicts {
+            output::line(verdict)?;
         }
     }
     Ok(problems.is_empty())

@@ -14,16 +14,16 @@
 //! - `setup` has the parts of plans that several commands share.
 //! - `upgrade_record` is what an upgrade stores for a rollback.
 //! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
-//! - `nightly_backup` finds the nodes for the units of the backup.
+//! - `hooks` has what the packages and their units have `aspenctl` do.
 //! - `status` says why this machine's node is down.
 
 pub(super) mod cluster;
 mod facts;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
+pub(super) mod hooks;
 pub(super) mod join;
 mod lock;
-mod nightly_backup;
 mod plan;
 pub(super) mod refusal;
 pub(super) mod renew;
@@ -38,7 +38,7 @@ mod setup;
 pub(super) mod status;
 mod steps;
 mod systemd;
-pub(super) mod upgrade;
+mod upgrade;
 mod upgrade_record;
 mod wait;
 
@@ -56,7 +56,7 @@ pub(super) fn roll_back(options: &rollback::RollbackOptions, json: bool) -> Resu
         options,
         json,
         upgrade::after_failed_rollback,
-        upgrade::record_of_prepared,
+        upgrade::kept_unit::record_of_prepared,
     )
 }
 

@@ -102,9 +102,10 @@ pub(in crate::ctl) enum Refusal {
     CannotKeepUnit { unit: String, reason: String },
     #[error(
         "{unit} has stayed in its own unit, and this command manages only the packaged service. For a \
-         repair, stop the node and run {}. To move the node into the packaged service, run aspenctl \
-         rollback, and then aspenctl upgrade",
-        crate::fs::shell_quote::repair(data_dir)
+         repair, stop the node and run {}. To move the node into the packaged service, run: \
+         aspenctl upgrade --unit {}",
+        crate::fs::shell_quote::repair(data_dir),
+        crate::fs::shell_quote::word(unit)
     )]
     KeptUnit { unit: String, data_dir: PathBuf },
     #[error(

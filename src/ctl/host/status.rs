@@ -9,8 +9,12 @@ use super::facts::nodes::{HostFacts, command_of};
 use super::service::{PackagedService, drop_ins, environment};
 use super::systemd::unit_paths::{self, NamedPath};
 use super::systemd::{self, UnitFacts};
+use super::upgrade::verdict;
+use super::upgrade_record::UpgradeRecord;
 use crate::config::backup_origins::ORIGINS_DIR;
 use crate::config::known_members::KnownMembers;
+use crate::config::legacy_unit::drop_in_of;
+use crate::config::unit_note::UnitNote;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::status::{LocalFacts, status};
 use crate::ctl::connection::client::Client;
@@ -19,7 +23,7 @@ use crate::ctl::error::CtlError;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
-use crate::migration::detect::summary::{DataSummary, stored_identity};
+use crate::migration::detect::summary::{DataSummary, has_served, stored_identity};
 use crate::os::exit::Exit;
 use crate::os::own_unit;
 use crate::telemetry::Chain;
@@ -31,7 +35,11 @@ const USER_FAILED: u8 = 217;
 
 pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
     let service = environment::local_service().filter(|_| Endpoints::are_local(connection));
-    let local = service.as_ref().map(local_facts).unwrap_or_default();
+    let mut local = service.as_ref().map(local_facts).unwrap_or_default();
+    if service.is_some() && is_root() && UnitNote::read_all().iter().any(may_have_verdict) {
+        let verdicts = verdict::of_all(&HostFacts::read(None)?);
+        local.verdicts = verdicts.iter().map(ToString::to_string).collect();
+    }
     let local_service = || describe_services(service.as_ref()?);
     let client = Client::new(connection, environment::of_local_node);
     let error = match client.and_then(|client| status(&client, &local, local_service, json)) {
@@ -61,6 +69,12 @@ pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, Ct
     })
 }
 
+/// Reading the whole machine takes a while, and most nodes have finished their upgrade.
+fn may_have_verdict(note: &UnitNote) -> bool {
+    let dir = DataDir::new(&note.data_dir);
+    durable::exists(&dir.redb()) || !durable::exists(&drop_in_of(&note.unit)) || !has_served(&dir)
+}
+
 fn local_facts(service: &PackagedService) -> LocalFacts {
     let known = KnownMembers::read(&service.config_file());
     let mut facts = LocalFacts {
@@ -69,7 +83,7 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
         ..LocalFacts::default()
     };
     let names = [
-        service.unit(),
+        service.serving_unit(),
         service.unit().replacen("aspen-node", "aspen-backup", 1),
         "aspen-backup.timer".to_owned(),
     ];
@@ -82,6 +96,15 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
     {
         let in_log = stored_identity(&dir).map(|identity| identity.cluster_id);
         facts.stopped_cluster = in_log.or_else(|| DataSummary::read(&dir).ok()??.cluster_id);
+    }
+    if node.is_up() && node.is_disabled {
+        let name = shell_quote::word(&node.name);
+        facts.notes.push(format!(
+            "{name} does not start at a boot. To change that, run: systemctl enable {name}"
+        ));
+    }
+    if node.is_up() && timer.is_disabled {
+        facts.notes.push("there is no nightly backup. To change that, run: systemctl enable --now aspen-backup.timer".to_owned());
     }
     // systemd forgets a failure at a reboot, so the unit also leaves a mark.
     let mark = Path::new(ORIGINS_DIR).join(format!("{}.failed", backup.name));
@@ -98,53 +121,44 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
 /// Describes the service that was `asked`. If that is neither started nor enabled, the node may have another
 /// unit, and the advice to start this one would be wrong.
 fn describe_services(asked: &PackagedService) -> Option<String> {
-    let own = UnitFacts::of(&asked.unit()).ok()?;
+    let own = UnitFacts::of(&asked.serving_unit()).ok()?;
     let mut host = HostFacts::default();
     if is_root() {
         host = HostFacts::read(None).ok()?;
     }
-    let mut unpackaged = describe_unpackaged(&host, asked);
-    if let Some(text) = unpackaged.remove(&own.name) {
-        return Some(text);
-    }
+    let verdicts = verdict::of_all(&host);
+    let mut texts = describe_kept(&host, asked);
+    let is_elsewhere = !is_in_use(&own) && asked.instance.is_none();
+    texts.retain(|unit, _| *unit == own.name || is_elsewhere);
     let mut units = Vec::new();
-    if !is_in_use(&own) && asked.instance.is_none() {
-        if !unpackaged.is_empty() {
-            return Some(Vec::from_iter(unpackaged.into_values()).join("\n"));
+    if !is_elsewhere || texts.is_empty() && verdicts.is_empty() {
+        if is_elsewhere {
+            units = UnitFacts::of_all(&systemd::service_names().ok()?).ok()?;
+            units.retain(|unit| is_in_use(unit) && runs_node(unit));
         }
-        units = UnitFacts::of_all(&systemd::service_names().ok()?).ok()?;
-        units.retain(|unit| is_in_use(unit) && runs_node(unit));
+        if units.is_empty() && own.load_state != "not-found" {
+            units.push(own);
+        }
     }
-    if units.is_empty() && own.load_state != "not-found" {
-        units.push(own);
+    for unit in units {
+        let text = describe(&unit, asked, &host);
+        texts.entry(unit.name).or_insert(text);
     }
-    let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked, &host)));
+    for verdict in &verdicts {
+        let record = host.record(&verdict.unit);
+        texts.remove(&record.map_or(verdict.unit.clone(), UpgradeRecord::new_unit));
+    }
+    let verdicts = verdicts.iter().map(ToString::to_string);
+    let texts = Vec::from_iter(texts.into_values().chain(verdicts));
     (!texts.is_empty()).then(|| texts.join("\n"))
 }
 
-/// The legacy nodes, the unfinished upgrades and the kept units, by the name of the unit that is to serve.
-fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<String, String> {
+/// The legacy units that run this release, by their names.
+fn describe_kept(host: &HostFacts, asked: &PackagedService) -> BTreeMap<String, String> {
     let mut texts = BTreeMap::new();
-    for node in host.legacy_nodes() {
-        let name = &node.unit.name;
-        let mut text = format!("The legacy node {name} {}.", state_of(&node.unit));
-        if node.is_prepared() {
-            text += " Its next start runs this release.";
-            if node.unit.has_failed() {
-                let reason = node.unit.recent_journal_lines().replace('\n', "\n    ");
-                text += &format!(" It says:\n    {reason}");
-            }
-        } else if durable::exists(&DataDir::new(&node.data_dir).redb()) {
-            text += " Do not start or restart it on redb, which can lose writes.";
-        }
-        text += &format!(
-            "\n  To upgrade it, run: {}",
-            host.command_for("upgrade", name)
-        );
-        texts.insert(name.clone(), text);
-    }
-    for (name, _) in host.kept_units() {
-        let Ok(unit) = UnitFacts::of(name) else {
+    for (name, data_dir) in host.kept_units() {
+        let unit = UnitFacts::of(name).ok();
+        let Some(unit) = unit.filter(|it| is_in_use(it) || durable::has_node_data(data_dir)) else {
             continue;
         };
         let loaded = host
@@ -158,20 +172,7 @@ fn describe_unpackaged(host: &HostFacts, asked: &PackagedService) -> BTreeMap<St
             ),
             _ => describe(&unit, asked, host),
         };
-        texts.entry(name.clone()).or_insert(text);
-    }
-    for record in &host.records {
-        let name = &record.legacy.unit;
-        if !record.is_complete {
-            let advice = format!(
-                "Run that command again, or: {}",
-                host.command_for("upgrade", name)
-            );
-            let text = format!(
-                "The upgrade or rollback of {name} is unfinished. No write is lost.\n  {advice}"
-            );
-            texts.insert(record.new_unit(), text);
-        }
+        texts.insert(name.clone(), text);
     }
     texts
 }
@@ -202,7 +203,7 @@ fn data_dir(unit: &UnitFacts) -> Option<PathBuf> {
 }
 
 fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> String {
-    let mut lines = vec![format!("{} {}.", unit.name, state_of(unit))];
+    let mut lines = vec![format!("{} {}.", unit.name, unit.state())];
     let kept = host.kept_units().find(|(name, _)| **name == unit.name);
     let dir = match kept {
         Some(_) => None,
@@ -210,6 +211,9 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> Stri
     };
     if let Some(dir) = &dir {
         lines[0] += &format!(" Its data directory is {}.", dir.display());
+        if unit.has_ended() && has_lost_all(dir) {
+            lines[0] += " It holds no data.";
+        }
     }
     let is_guarded = durable::exists(&drop_ins::guard_file(&unit.name));
     // After a restore or a repair, the advice in the node's last message is out of date.
@@ -280,7 +284,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> Stri
         ));
     } else if unit.has_ended() {
         lines.extend(how_to_start(unit));
-    } else if unit.name != asked.unit() {
+    } else if unit.name != asked.serving_unit() {
         lines.push(match PackagedService::named(&unit.name) {
             Some(service) => format!(
                 "To ask it, run: ASPEN_CONFIG={} aspenctl status",
@@ -298,18 +302,6 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, host: &HostFacts) -> Stri
 fn has_lost_all(dir: &Path) -> bool {
     let files = DataDir::new(dir).data_files();
     is_root() && !files.iter().any(|file| durable::exists(file))
-}
-
-fn state_of(unit: &UnitFacts) -> &'static str {
-    match unit.active_state.as_str() {
-        "inactive" if unit.is_masked() => "is masked",
-        "inactive" => "is stopped",
-        "failed" => "has failed",
-        _ if unit.has_ended() => "has failed, and systemd keeps restarting it",
-        "activating" => "is starting",
-        "deactivating" => "is stopping",
-        _ => "is running",
-    }
 }
 
 /// `None` if systemd starts the node, or the command in the node's own message does.

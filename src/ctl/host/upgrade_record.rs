@@ -20,6 +20,7 @@ use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
 use super::systemd::unit_file::Directive;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
+use crate::config::{legacy_unit, unit_note};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::{parent, with_suffix};
 use crate::protocol::api::requests::Role;
@@ -67,6 +68,10 @@ pub(super) struct UpgradeRecord {
     /// written: it tells the checks what to expect.
     #[serde(default)]
     pub(super) kept_unit: Option<KeptUnit>,
+    /// Whether the legacy unit ran this release before. A failure then brings that back, and not the legacy
+    /// program, which has no tokens.
+    #[serde(default)]
+    pub(super) ran_this_release: bool,
 }
 
 /// What makes a legacy unit run this release.
@@ -75,7 +80,8 @@ pub(super) struct KeptUnit {
     /// The lines of `[Service]` that change the program.
     pub(super) lines: Vec<String>,
     pub(super) variables: BTreeMap<String, String>,
-    /// The files that choose redb by a flag, which no variable overrides.
+    /// The files that choose redb by a flag. Only releases up to 1.1.0 list any: their `lines` lack the
+    /// variable with which a flag does not choose the backend.
     pub(super) files_with_flag: Vec<PathBuf>,
 }
 
@@ -252,7 +258,7 @@ impl UpgradeRecord {
     /// The drop-in that an upgrade writes last before [`Self::new_unit`] may start.
     pub(super) fn new_drop_in(&self) -> PathBuf {
         if self.keeps_unit() {
-            return drop_ins::kept_unit_file(&self.legacy.unit);
+            return legacy_unit::drop_in_of(&self.legacy.unit);
         }
         drop_ins::data_access_file(&self.service.unit())
     }
@@ -294,6 +300,7 @@ impl UpgradeRecord {
         let legacy = &self.legacy;
         let mut files = vec![
             self.file(),
+            unit_note::file(&legacy.unit),
             self.service.config_file(),
             drop_ins::guard_file(&self.service.unit()),
             drop_ins::guard_file(&legacy.unit),

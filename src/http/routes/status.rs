@@ -57,6 +57,7 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
     body.signs_of_data = app.refresh_prior_data(&node).await;
     let reload = app.last_reload();
     (body.reload_refused, body.restart_needed) = (reload.refused, reload.restart_needed);
+    body.open_api = reload.open_api;
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_response::json(StatusCode::OK, &body))
@@ -120,6 +121,7 @@ fn body(
         signs_of_data: None,
         reload_refused: None,
         restart_needed: Vec::new(),
+        open_api: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
         requests: responses::RecentRequests::default(),

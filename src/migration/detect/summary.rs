@@ -29,6 +29,12 @@ pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
     (!identity.provisional).then_some(identity)
 }
 
+/// Whether a node of this release, or of an earlier one of ours, has run on the data in `dir`. The lock file
+/// does not tell: `aspen-migrate` and a refused start make it too.
+pub(crate) fn has_served(dir: &DataDir) -> bool {
+    StoredLog::peek(&dir.raft_log()).is_ok_and(|log| log.records.contains_key(IDENTITY))
+}
+
 /// The figures of a state machine and its Raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct DataSummary {

@@ -237,6 +237,9 @@ pub(crate) struct Status {
     /// The settings or sections that a reload has found changed, and that only a restart applies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) restart_needed: Vec<String>,
+    /// Only if other machines can use the keys without a token: a message that says how to change that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) open_api: Option<String>,
     /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,

@@ -64,7 +64,19 @@ pub(super) async fn listen(
 ) -> Result<Option<Box<dyn Listener>>, StartError> {
     match (options.names_peers(), options.expects_peers) {
         (true, _) => local.connector.listen(options.peer_listen).await.map(Some),
-        (false, true) => Ok(local.connector.listen(options.peer_listen).await.ok()),
+        (false, true) => {
+            let listening = local.connector.listen(options.peer_listen).await;
+            if let Err(error) = &listening {
+                tracing::warn!(
+                    target: "aspen::raft::server",
+                    MESSAGE_ID = events::PEER_LISTENER_FAILED,
+                    ASPEN_PEER_ADDRESS = %options.peer_listen,
+                    "{}. The node serves, and tries again when it gets another member",
+                    Chain(error)
+                );
+            }
+            Ok(listening.ok())
+        }
         (false, false) => Ok(None),
     }
 }

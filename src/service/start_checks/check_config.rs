@@ -160,7 +160,7 @@ fn problem(config: &LoadedConfig, key: &str, message: String) -> ConfigProblem {
     }
 }
 
-fn start_errors(loaded: &LoadedConfig) -> Vec<ExplainedError> {
+pub(super) fn start_errors(loaded: &LoadedConfig) -> Vec<ExplainedError> {
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     let plan = detect::plan_start(&StartRequest {

@@ -1,90 +1,124 @@
-//! The first start in a legacy unit whose program the package has replaced.
+//! A start on a machine that has a legacy unit: in that unit, or beside it.
 //!
-//! Nobody has read a plan before this start: it may be a boot. So it goes ahead only for a single node
-//! with data, and refuses before it takes the lock of the directory. Without that file, `aspenctl upgrade`
-//! still finds a legacy node there.
+//! Nobody has read a plan before the first start in a legacy unit: it may be a boot. So it goes ahead only
+//! for a single node with data, and refuses before it changes a file. The unit then has `aspenctl` log the
+//! commands that finish the upgrade.
 
-use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::sync::Arc;
+use std::process::Command;
 
-use crate::config::LoadedConfig;
-use crate::config::launch::Launch;
-use crate::config::legacy_unit::{DROP_IN, NO_DATA, PENDING_FILE, VARIABLE, value_in};
-use crate::config::translate::Translation;
+use crate::config::legacy_unit::{NO_DATA, PENDING_FILE, VARIABLE, service_config_in};
+use crate::config::unit_note::{self, UnitNote};
 use crate::config::values::Backend;
+use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
-use crate::migration::detect::request::PlanCaller;
-use crate::migration::detect::summary::DataSummary;
+use crate::migration::detect::facts::host_evidence::{is_packaged, service_of_config};
+use crate::migration::detect::summary::{DataSummary, has_served};
 use crate::os::own_unit;
+use crate::service::environment::{environment, legacy_data_dir};
 use crate::service::error::NodeError;
 
 /// The package keeps the program that it replaces under this name.
 const REPLACED_PROGRAM: &str = "/usr/bin/aspen-node.legacy";
-const MAX_DROP_IN_BYTES: u64 = 1 << 16;
 
-/// The variables of this process. A wrapper such as `su` may have dropped the one from the drop-in.
-pub(in crate::service) fn environment() -> Vec<(OsString, OsString)> {
-    let mut variables = Vec::from_iter(std::env::vars_os());
-    if value_in(&variables).is_none()
-        && let Some(unit) = own_unit::enclosing_service()
-        && let drop_in = format!("/etc/systemd/system/{unit}.service.d/{DROP_IN}")
-        && let Ok(text) = durable::read_regular_following_links(drop_in.as_ref(), MAX_DROP_IN_BYTES)
-        && String::from_utf8_lossy(&text).contains(VARIABLE)
-    {
-        variables.push((VARIABLE.into(), "yes".into()));
-    }
-    variables
-}
-
-/// A legacy unit without its drop-in could lead this program to an empty directory. No legacy unit asks
-/// for notifications.
+/// A legacy unit without its drop-in could lead this program to an empty directory, and has no tokens.
 pub(in crate::service) fn refuse_unprepared_unit() -> Result<(), NodeError> {
-    if own_unit::enclosing_service().is_none() || std::env::var_os("NOTIFY_SOCKET").is_some() {
+    let Some(name) = own_unit::enclosing_service() else {
+        return Ok(());
+    };
+    if is_packaged(name) || service_config_in(&environment()).is_some() {
+        return Ok(());
+    }
+    let unit = format!("{name}.service");
+    let upgrade = format!("aspenctl upgrade --unit {}", shell_quote::word(&unit));
+    let saved = unit_note::saved_files(&unit);
+    if durable::exists(&saved) {
+        return Err(NodeError::NeedsUpgrade(format!(
+            "{unit} has lost the drop-in with which it finds its data and its tokens. No file was changed. \
+             If you have removed the drop-in on purpose, remove {} too. Otherwise run: {upgrade} --keep-unit",
+            saved.display()
+        )));
+    }
+    // No legacy unit asks for notifications.
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
         return Ok(());
     }
     if durable::exists(Path::new(PENDING_FILE)) {
         return Err(NodeError::UnfinishedInstallation);
     }
-    // `aspenctl upgrade --keep-unit` sets this variable.
-    let is_kept = std::env::var_os("ASPEN_CLUSTER__STORAGE_BACKEND").is_some();
-    if !is_kept
+    // The legacy program did not read this variable.
+    let has_our_settings = std::env::var_os("ASPEN_CLUSTER__STORAGE_BACKEND").is_some();
+    if !has_our_settings
         && durable::exists(Path::new(REPLACED_PROGRAM))
         && let Some(dir) = legacy_data_dir()
         && durable::exists(&dir.legacy_metadata())
-        && !durable::exists(&dir.lock())
+        && !has_served(&dir)
     {
-        let refusal = NodeError::NeedsUpgrade(format!(
-            "{} has the data of a legacy node, but the installation did not find this unit. Install the \
-             package again, or set {VARIABLE}=yes to start with the legacy settings",
+        return Err(NodeError::NeedsUpgrade(format!(
+            "{} has the data of a legacy node, but the installation did not find this unit. No file was \
+             changed. Set {VARIABLE}=yes to start with the legacy settings, or run: {upgrade}",
             dir.path().display()
-        ));
-        return Err(NodeError::InLegacyUnit(Box::new(refusal)));
+        )));
     }
     Ok(())
 }
 
-/// The directory that the legacy program would use in place of this process.
-fn legacy_data_dir() -> Option<DataDir> {
-    let text = |word: OsString| word.to_string_lossy().into_owned();
-    let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-    let launch = Launch {
-        arguments: std::env::args_os().map(text).collect(),
-        variables: variables.collect(),
-        directory: std::env::current_dir().ok()?,
-    };
-    Some(DataDir::new(Translation::of(&launch).ok()?.data_dir))
+/// Fails if a packaged service would begin with an empty store, in place of a legacy unit's node.
+pub(in crate::service) fn refuse_empty_stand_in(loaded: &LoadedConfig) -> Result<(), NodeError> {
+    let dir = DataDir::new(&loaded.settings.node.data_dir).absolute();
+    if !own_unit::enclosing_service().is_some_and(is_packaged)
+        || loaded.has_peer_settings()
+        || durable::has_node_data(dir.path())
+        || durable::exists(&dir.start_empty())
+    {
+        return Ok(());
+    }
+    let config = loaded.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
+    let mut notes = UnitNote::read_all().into_iter();
+    match notes.find(|note| config == DEFAULT_FILE || config == note.service_config) {
+        None => Ok(()),
+        Some(note) => Err(NodeError::NeedsUpgrade(format!(
+            "there is no data in {}, and the installation has found the legacy unit {}, with its data in {}. \
+             No file was changed. To begin with an empty store beside that node, create {}. To serve that \
+             node's data, run: aspenctl upgrade --unit {}",
+            dir.path().display(),
+            note.unit,
+            note.data_dir.display(),
+            shell_quote::path(&dir.start_empty()),
+            shell_quote::word(&note.unit),
+        ))),
+    }
 }
 
-/// Fails if the node needs more than a restart. `found_in` is the value of [`VARIABLE`].
+/// A check in a shell is about the packaged service. If a legacy unit stands in for that service, `aspenctl`
+/// takes this process over, and checks with the flags and variables of that unit.
+pub(in crate::service) fn check_stand_in(loaded: &LoadedConfig) -> Result<(), NodeError> {
+    if own_unit::node_service().is_none()
+        && loaded.service_config.is_none()
+        && service_of_config(loaded).is_some()
+        && let Some(note) = loaded.file.as_deref().and_then(UnitNote::standing_in_for)
+    {
+        let mut check = Command::new("/usr/bin/aspenctl");
+        return Err(NodeError::System {
+            operation: "run aspenctl",
+            source: check.args(["upgrade", "--check-unit", &note.unit]).exec(),
+        });
+    }
+    Ok(())
+}
+
+/// Fails if the first start in a legacy unit needs more than a restart. `found_in` is the value of
+/// [`VARIABLE`], and `errors` finds those of the start's plan.
 pub(in crate::service) fn require_plain_start(
     loaded: &LoadedConfig,
     found_in: &Path,
+    errors: impl FnOnce() -> Vec<NodeError>,
 ) -> Result<(), NodeError> {
     let cluster = &loaded.settings.cluster;
     let dir = DataDir::new(&loaded.settings.node.data_dir).absolute();
-    if durable::exists(&dir.lock()) || durable::exists(&dir.start_empty()) {
+    if has_served(&dir) || durable::exists(&dir.start_empty()) {
         return Ok(());
     }
     let to_start_empty = format!(
@@ -114,8 +148,7 @@ pub(in crate::service) fn require_plain_start(
             data.membership.nodes.len()
         )));
     }
-    let (_, errors) = super::run(loaded, PlanCaller::Start, Arc::default());
-    if let Some(error) = NodeError::combine(errors) {
+    if let Some(error) = NodeError::combine(errors()) {
         return Err(error);
     }
     if found_in == Path::new(NO_DATA) || durable::has_node_data(dir.path()) {

@@ -14,6 +14,7 @@ use crate::fs::names::DataDir;
 use crate::migration::detect::messages::report;
 use crate::migration::detect::plan::{StartPlan, Unchecked};
 use crate::migration::detect::request::PlanCaller;
+use crate::migration::detect::summary::has_served;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
 use crate::service::migration_options;
@@ -32,7 +33,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         errors.first(),
         Some(NodeError::Lock(LockError::Held { .. }))
     );
-    let is_legacy = durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
+    let is_legacy = durable::exists(&dir.legacy_metadata()) && !has_served(&dir);
     if is_held && is_legacy && !durable::has_node_data(dir.path()) {
         lines.push(
             "Warning: The legacy node that runs there has no data files in this directory. If it \

@@ -1,5 +1,9 @@
 //! The result of a dry run as a value, for the commands that are about to start a node.
 
+use std::path::Path;
+
+use super::check_config::start_errors;
+use super::check_legacy_unit::require_plain_start;
 use super::dry_run::check_start;
 use crate::config::LoadedConfig;
 use crate::fs::lock::LockError;
@@ -40,4 +44,13 @@ impl DryRunResult {
             log_bytes: plan.log_bytes,
         }
     }
+}
+
+/// Why the next start in a legacy unit would be refused, as far as a few records of its data tell. Its node
+/// may be running. `found_in` is the directory that the unit's drop-in names.
+pub(crate) fn refusal_in_legacy_unit(loaded: &LoadedConfig, found_in: &Path) -> Option<String> {
+    let errors = || Vec::from_iter(start_errors(loaded).into_iter().map(NodeError::from));
+    let error = require_plain_start(loaded, found_in, Vec::new).err();
+    let error = error.or_else(|| NodeError::combine(errors()))?;
+    Some(Chain(&error).to_string())
 }

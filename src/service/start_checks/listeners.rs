@@ -10,6 +10,7 @@ use crate::config::settings::Settings;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, lock};
 use crate::os::open_files::OpenFiles;
+use crate::os::own_unit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
 
@@ -44,9 +45,14 @@ impl Listener {
         }
     }
 
-    /// Why this process cannot listen there now.
+    /// Why a start could not listen there now. During a restart, systemd holds the API's socket for the
+    /// next node, and does not pass it to a check in `ExecStartPre=`.
     pub(super) fn why_unusable(self) -> Option<io::Error> {
-        TcpListener::bind(self.address()).err()
+        let error = TcpListener::bind(self.address()).err()?;
+        let is_kept_for_node = matches!(self, Self::Api(_))
+            && error.kind() == ErrorKind::AddrInUse
+            && own_unit::has_stored_descriptor();
+        (!is_kept_for_node).then_some(error)
     }
 
     /// Why the node could not listen there after a restart, which frees the ports `freed`. A lack of

@@ -7,7 +7,7 @@
 //!
 //! - `dry_run` prints the result, and `dry_run_result` returns it.
 //! - `check_config` prints the configuration, and compares it with the data.
-//! - `check_legacy_unit`: the first start in a legacy unit, whose program the package has replaced.
+//! - `check_legacy_unit`: a start in a legacy unit, or beside one.
 //! - `check_manual_start`: a manual start that would miss the service's data.
 //! - `listeners` tries the addresses, for the dry run, the check and a reload.
 

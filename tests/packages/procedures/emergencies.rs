@@ -60,6 +60,7 @@ fn a_single_node_is_found_and_recovered() {
     host.ok("echo 'ASPEN_HTTP_ADDR=\"127.0.0.1:8090\"' >>/etc/default/aspen-node");
     assert_eq!(host.run("aspenctl status").status.code(), Some(69));
     follow(&host, &["systemctl start"]);
+    host.ok("systemctl enable -q aspen-node");
     host.ok("runuser -u nobody -- aspenctl put key first");
     assert!(
         host.ok("aspenctl status")

@@ -160,7 +160,8 @@ fn a_node_that_has_migrated_in_the_operators_own_unit_is_stopped_by_its_backups(
         host.ok("systemctl start aspen-backup; systemctl stop kv; rm -r /srv/kv/*");
 
         // The backups are not those of the packaged node, although they are in its directory.
-        host.ok("systemctl start aspen-node; systemctl stop aspen-node; systemctl start kv");
+        host.ok("rm -r /etc/aspen-legacy
+                 systemctl start aspen-node; systemctl stop aspen-node; systemctl start kv");
         host.wait_until("systemctl is-failed kv");
         assert_eq!(host.property("kv", "ExecMainStatus"), "65");
         let message = host.ok("aspenctl status 2>&1 | grep 'signs of data'");

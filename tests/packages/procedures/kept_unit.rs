@@ -23,7 +23,6 @@ fn the_plan_says_how_the_node_is_operated() {
         let printed = node.ctl(KEEP);
         assert_eq!(host.property("aspen-node", "Type"), "notify");
         node.write("later");
-        assert!(printed.contains("backup covers this node"));
         host.ok("systemctl start aspen-backup; ls /var/backups/aspen/*");
         assert!(refused(host, "aspenctl repair --yes", 78).contains("--data-dir"));
         for command in printed
@@ -39,7 +38,7 @@ fn the_plan_says_how_the_node_is_operated() {
             printed.contains("needs a restart") && !printed.contains("hides"),
             "{printed}"
         );
-        assert!(node.ctl("upgrade").contains("nothing to do"));
+        assert!(node.ctl(KEEP).contains("nothing to do"));
         node.ctl("rollback");
         node.assert_rolled_back();
         assert_eq!(node.starts_on_redb(), 1);
@@ -68,11 +67,11 @@ fn status_leads_to_a_node_behind_a_wrapper() {
             assert!(printed.trim_end().ends_with(command), "{printed}");
         };
         host.ok("systemctl stop kv");
-        assert_advice(": aspenctl upgrade");
+        assert_advice("run:\n    aspenctl upgrade");
         interrupt(host, KEEP, "step 4", false);
-        assert_advice("again, or: aspenctl upgrade");
+        assert_advice("again, or:\n    aspenctl upgrade");
         node.ctl("upgrade");
-        assert_advice("aspenctl --endpoint 127.0.0.1:8090 status");
+        assert!(host.ok("aspenctl status").contains("/srv/kv"));
         node.assert_backed_up();
         let repair = refused(host, "aspenctl repair --data-dir /srv/kv --yes", 75);
         assert!(repair.contains("systemctl stop kv.service"), "{repair}");

@@ -36,7 +36,8 @@ fn a_packaged_node_that_was_started_is_replaced_if_it_is_empty_and_named_otherwi
         node.port = 8181;
         node.start();
         host.dpkg("-i /root/this");
-        host.ok("systemctl enable -q --now aspen-node; aspenctl put own 1");
+        refused(host, "systemctl enable -q --now aspen-node", 1);
+        host.ok("touch /var/lib/aspen/start-empty; systemctl start aspen-node; aspenctl put own 1");
         assert!(
             host.ok("aspenctl upgrade --dry-run")
                 .contains("so not this node")
@@ -172,7 +173,7 @@ fn a_kept_unit_starts_only_the_packaged_program_and_a_removal_names_it() {
         node.ctl("upgrade --keep-unit");
         host.ok("install /usr/local/bin/aspen-node /usr/bin/aspen-node");
         refused(host, "systemctl restart kv", 1);
-        let printed = refused(host, "aspenctl upgrade --yes", 78);
+        let printed = refused(host, "aspenctl upgrade --keep-unit --yes", 78);
         assert!(printed.contains("is the legacy program"), "{printed}");
         assert_eq!(host.ok("cat /var/log/legacy/node-1"), "redb");
         assert!(purge(host, kind).contains("kv.service needs this package"));

@@ -102,22 +102,32 @@ fn a_node_that_was_rolled_back() {
 
 #[test]
 fn a_node_that_was_upgraded_in_its_own_unit() {
-    for release in seed::choose(1, RELEASES_WITH_KEPT_UNITS) {
-        let Some(host) = Host::installed() else {
-            return;
-        };
-        legacy_node::prepare(&host);
-        let mut node = LegacyNode::new(&host, "kv", USUAL_DIR, "young", "aspen");
-        expect_later_write(&mut node, "upgraded");
-        put_recorded_files(&host, release, "kept-upgraded");
-        host.reboot();
-        host.wait_until("curl -sf localhost:8080/health");
-        node.ctl("upgrade");
-        node.assert_upgraded();
-        assert_eq!(host.property("kv", "ActiveState"), "active");
-        node.ctl("rollback");
-        node.assert_rolled_back();
-        assert_eq!(node.starts_on_redb(), 0);
+    let kept = seed::choose(1, RELEASES_WITH_KEPT_UNITS).into_iter();
+    let mut cases = Vec::from_iter(kept.map(|release| (*release, "kept-upgraded")));
+    cases.push(("release-1.1.0", "restarted-upgraded"));
+    for (release, name) in cases {
+        for command in ["upgrade --keep-unit", "upgrade"] {
+            let Some(host) = Host::installed() else {
+                return;
+            };
+            legacy_node::prepare(&host);
+            let mut node = LegacyNode::new(&host, "kv", USUAL_DIR, "young", "aspen");
+            expect_later_write(&mut node, "upgraded");
+            put_recorded_files(&host, release, name);
+            host.reboot();
+            host.wait_until("curl -sf localhost:8080/health");
+            host.dpkg("-i /root/next");
+            host.ok("umask 077; mkdir -p /etc/credstore; openssl rand -hex 24 >/etc/credstore/aspen-node.http.token
+                     systemctl restart kv; ! curl -sf localhost:8080/api/kv/later");
+            assert_eq!(host.property("kv", "DropInPaths").split(' ').count(), 1);
+            node.ctl(command);
+            node.assert_exports_rows("");
+            let is_kept = host.property("kv", "ActiveState") == "active";
+            assert_eq!(is_kept, command.ends_with("--keep-unit"));
+            node.ctl("rollback");
+            node.assert_rolled_back();
+            assert_eq!(node.starts_on_redb(), 0);
+        }
     }
 }
 

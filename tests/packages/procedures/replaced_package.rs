@@ -1,5 +1,7 @@
 //! The package replaces the legacy program, and a restart or a boot does the rest.
 
+use common::rig::Machine;
+
 use super::failures::fail_at;
 use super::interruptions::steps_of;
 use super::legacy_node::{self, LegacyNode, UNITS, refused};
@@ -19,7 +21,7 @@ const SPEC: &str = "Name: aspen\nVersion: 0.0.9\nRelease: 1\nSummary: t\nLicense
                     %config(noreplace) /etc/default/aspen-node\n";
 
 /// A machine with a legacy package that has the program, the unit and its environment file.
-fn with_legacy_package(kind: Kind) -> Option<Host> {
+pub(super) fn with_legacy_package(kind: Kind) -> Option<Host> {
     let host = legacy_node::machine(kind)?;
     host.write("/root/old/usr/lib/systemd/system/aspen-node.service", UNIT);
     host.write(
@@ -46,14 +48,14 @@ fn with_legacy_package(kind: Kind) -> Option<Host> {
     Some(host)
 }
 
-fn packaged_node(host: &Host) -> LegacyNode<'_> {
+pub(super) fn packaged_node(host: &Host) -> LegacyNode<'_> {
     let node = LegacyNode::new(host, "aspen-node", "/srv/kv/data/node-1", "young", "kv");
     node.start();
     node
 }
 
 /// A legacy node in a unit of the operator's, which runs the packaged program.
-fn node_with<'a>(
+pub(super) fn node_with<'a>(
     host: &'a Host,
     unit: &str,
     (recording, id): (&str, u64),
@@ -76,7 +78,7 @@ fn node_with<'a>(
     node
 }
 
-fn journal_of(host: &Host, unit: &str) -> String {
+pub(super) fn journal_of(host: &Machine, unit: &str) -> String {
     host.ok(&format!("journalctl --sync; journalctl -o cat -u {unit}"))
 }
 
@@ -116,7 +118,7 @@ fn a_legacy_package_is_upgraded_restarted_written_to_rebooted_and_rolled_back() 
         node.assert_upgraded();
         host.ok("aspenctl status");
         node.assert_backed_up();
-        assert!(node.ctl("upgrade").contains("nothing to do"));
+        assert!(node.ctl("upgrade --keep-unit").contains("nothing to do"));
 
         node.ctl("rollback");
         node.assert_rolled_back();
@@ -153,8 +155,7 @@ fn a_node_that_needs_more_than_a_restart_fails_before_any_file_changes() {
         return;
     };
     let sqlite = "EnvironmentFile=/etc/default/aspen-node";
-    let open = format!("{sqlite}\nEnvironment=ASPEN_HTTP_ADDR=0.0.0.0:8081");
-    let open = node_with(&host, "open", ("young", 1), 8081, &open);
+    let open = node_with(&host, "open", ("young", 1), 8081, sqlite);
     node_with(&host, "member", ("cluster", 2), 8082, sqlite);
     node_with(&host, "volatile", ("young", 1), 8083, "");
     node_with(&host, "moved", ("young", 1), 8084, sqlite);
@@ -162,9 +163,13 @@ fn a_node_that_needs_more_than_a_restart_fails_before_any_file_changes() {
     host.ok("systemctl disable -q --now unseen@a");
     let printed = host.dpkg("-i /root/this");
     assert!(printed.contains("volatile.service keeps its keys in memory"));
-    host.ok(&format!("{TO_SQLITE}; mv /srv/8084 /srv/elsewhere"));
+    // Other machines had no access to the node on 8081.
+    host.ok(&format!(
+        "{TO_SQLITE}; mv /srv/8084 /srv/elsewhere
+         sed -i s/127.0.0.1/0.0.0.0/ {UNITS}/open.service; systemctl daemon-reload"
+    ));
 
-    let files = || host.snapshot("/srv /etc/aspen* /etc/systemd") + &host.ok("find /srv");
+    let files = || host.snapshot("/srv /etc/aspen /etc/systemd") + &host.ok("find /srv");
     let before = files();
     for (unit, reason) in [
         ("open", "other machines can reach"),
@@ -176,13 +181,16 @@ fn a_node_that_needs_more_than_a_restart_fails_before_any_file_changes() {
         assert_eq!(host.property(unit, "ActiveState"), "failed");
         let journal = journal_of(&host, unit);
         println!("{journal}");
-        assert!(journal.contains(reason) && journal.contains("run: aspenctl upgrade"));
+        assert!(journal.contains(reason) && journal.contains("No file was changed"));
     }
     host.ok("systemctl start unseen@a");
     host.wait_until("journalctl -u unseen@a | grep 'did not find this unit'");
     host.ok("systemctl stop unseen@a");
     assert_eq!(files(), before);
 
+    host.ok(&format!(
+        "sed -i s/0.0.0.0/127.0.0.1/ {UNITS}/open.service; systemctl daemon-reload"
+    ));
     open.ctl("upgrade --unit open --keep-unit");
     open.assert_upgraded();
     open.ctl("rollback --unit open");
@@ -228,7 +236,7 @@ fn units_of_any_shape_go_on_after_a_boot_during_the_installation_and_can_go_back
     wrapped.assert_upgraded();
     assert!(
         guarded
-            .ctl("upgrade --unit guarded")
+            .ctl("upgrade --unit guarded --keep-unit")
             .contains("aspenctl rollback")
     );
 

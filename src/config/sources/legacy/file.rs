@@ -5,6 +5,7 @@ use toml_edit::{Item, Table};
 use crate::config::Origin;
 use crate::config::keys::key_names;
 use crate::config::keys::legacy_keys::{self, LEGACY_KEYS, Mapping};
+use crate::config::keys::protection_names::is_protective_key;
 use crate::config::keys::value_types::{Raw, closest, split_leaf};
 use crate::config::sources::fragments::{ConfigSource, toml_path};
 use crate::input::words;
@@ -41,14 +42,35 @@ impl ConfigSource {
                 return false;
             }
             (Some(_), None) => "found a table, expected a value".into(),
+            (None, _) if has_protective_key(item) && !is_protective_key(&toml_path(path)) => {
+                return true;
+            }
             (None, _) => match misplaced(path) {
                 Some(message) => message,
+                None if is_protective_key(&toml_path(path)) => misplaced_protection(path),
                 None if path.get(..1).is_some_and(is_ignored_table) => return false,
                 None => misspelt(path),
             },
         };
         self.refuse(&origin, Some(toml_path(path)), message);
         false
+    }
+}
+
+/// Whether `item` is a table with such a key, at any depth.
+fn has_protective_key(item: &Item) -> bool {
+    let mut items = item.as_table_like().into_iter().flat_map(|it| it.iter());
+    items.any(|(name, item)| is_protective_key(name) || has_protective_key(item))
+}
+
+/// A line that is appended to a file lands in its last table.
+fn misplaced_protection(path: &[&str]) -> String {
+    match path {
+        [table, _, ..] if is_table(&[table]) => format!(
+            "unknown key in [{table}], where it protects nothing; expected tokens and TLS in a table \
+             [http] of their own"
+        ),
+        _ => misspelt(path),
     }
 }
 

@@ -7,6 +7,7 @@ use super::programs;
 use super::wrapper::{self, WrappedNode};
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
+use crate::config::unit_note::{self, UnitNote};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
@@ -17,6 +18,7 @@ use crate::ctl::host::systemd::{self, UnitFacts, trial};
 use crate::ctl::host::upgrade_record::{UnreadableRecord, UpgradeRecord};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
+use crate::migration::detect::summary::has_served;
 
 /// A service that runs a node, or would.
 #[derive(Clone, Debug)]
@@ -45,12 +47,15 @@ pub(in crate::ctl::host) struct HostFacts {
     pub(crate) broken_units: Vec<(String, String)>,
     pub(crate) records: Vec<UpgradeRecord>,
     pub(crate) unreadable_records: Vec<UnreadableRecord>,
+    pub(crate) notes: Vec<UnitNote>,
 }
 
 impl HostFacts {
     /// `named` is a unit that systemd may not list: an instance that is neither running nor enabled.
     pub(crate) fn read(named: Option<&String>) -> Result<Self, CtlError> {
+        let notes = UnitNote::read_all();
         let mut names = systemd::service_names()?;
+        names.extend(notes.iter().map(|note| note.unit.clone()));
         names.extend(named.cloned());
         let mut units = UnitFacts::of_all(&names)?;
         // An alias leads to a unit that is listed already.
@@ -84,6 +89,7 @@ impl HostFacts {
             broken_units,
             records,
             unreadable_records,
+            notes,
         })
     }
 
@@ -127,9 +133,35 @@ impl HostFacts {
     /// The units and data directories of the nodes that have stayed in their legacy units.
     pub(crate) fn kept_units(&self) -> impl Iterator<Item = (&String, &PathBuf)> {
         let recorded = self.records.iter().filter(|record| record.keeps_unit());
-        let prepared = self.nodes.iter().filter(|node| node.is_prepared());
+        let own = self.nodes.iter().filter(|node| node.is_in_own_unit());
         let recorded = recorded.map(|record| (&record.legacy.unit, &record.data_dir));
-        recorded.chain(prepared.map(|node| (&node.unit.name, &node.data_dir)))
+        recorded.chain(own.map(|node| (&node.unit.name, &node.data_dir)))
+    }
+
+    pub(crate) fn note(&self, unit: &str) -> Option<&UnitNote> {
+        self.notes.iter().find(|note| note.unit == unit)
+    }
+
+    /// The units that are to run this release, and whose drop-in is gone, as after `systemctl revert`. That
+    /// is no loss if the operator has given the data to a packaged service.
+    pub(crate) fn reverted_units(&self) -> impl Iterator<Item = &UnitNote> {
+        self.notes.iter().filter(|note| {
+            let unit = &note.unit;
+            let has_its_data = |node: &FoundNode| {
+                node.unit.file.as_deref().is_some_and(is_packaged_unit)
+                    && (node.wrapped.launch.load(None)).is_ok_and(|(it, _)| {
+                        durable::is_same_dir(&it.settings.node.data_dir, &note.data_dir)
+                    })
+            };
+            durable::exists(&unit_note::saved_files(unit))
+                && self.node(unit).is_some_and(|node| {
+                    !node.is_in_own_unit() && !node.unit.is_masked() && !node.is_rolled_back()
+                })
+                && self
+                    .record(unit)
+                    .is_none_or(|it| it.is_complete && it.keeps_unit())
+                && !self.nodes.iter().any(has_its_data)
+        })
     }
 
     /// The nodes of this release in units that the operator has set up without `aspenctl upgrade`.
@@ -150,8 +182,10 @@ impl HostFacts {
 
     /// The command line that does `verb` for the legacy node `unit`.
     pub(crate) fn command_for(&self, verb: &str, unit: &str) -> String {
-        let has_other_legacy_node = self.legacy_nodes().any(|node| node.unit.name != unit);
-        if has_other_legacy_node || self.records.iter().any(|record| record.legacy.unit != unit) {
+        if self.legacy_nodes().any(|node| node.unit.name != unit)
+            || self.notes.iter().any(|note| note.unit != unit)
+            || self.records.iter().any(|record| record.legacy.unit != unit)
+        {
             return format!("aspenctl {verb} --unit {}", shell_quote::word(unit));
         }
         format!("aspenctl {verb}")
@@ -240,10 +274,25 @@ impl FoundNode {
         }))
     }
 
-    /// Whether it is in a legacy unit that the package has prepared for this release.
-    pub(crate) fn is_prepared(&self) -> bool {
-        let file = drop_ins::prepared_unit_file(&self.unit.name);
-        self.unit.drop_ins.contains(&file)
+    /// Whether it is in a legacy unit whose next start runs this release.
+    pub(crate) fn is_in_own_unit(&self) -> bool {
+        drop_ins::is_own_unit(&self.unit)
+    }
+
+    /// Whether a rollback has set its unit up. That mounts the legacy program over the packaged one.
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        is_rolled_back(&self.unit)
+    }
+
+    /// How its next start would be, even if it runs.
+    pub(crate) fn next_launch(&self) -> Launch {
+        let mut launch = self.wrapped.launch.clone();
+        // Behind a wrapper that cannot be read, only the process shows the flags.
+        if !launch.has_flags() {
+            launch.arguments = self.launch().arguments;
+        }
+        launch.add_variables_of_drop_in(&self.unit.name);
+        launch
     }
 
     /// Fails if the node runs on another directory than `configured`, which its next start would use.
@@ -388,26 +437,27 @@ fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<
     if !has_name && !has_id && !has_variable {
         return None;
     }
-    // A rollback mounts the legacy program over the packaged one.
-    let is_rolled_back = unit
-        .drop_ins
-        .contains(&drop_ins::on_sqlite_file(&unit.name));
-    if programs::is_packaged_node(&wrapped.program) && !is_rolled_back {
-        let own_dir = launch
-            .load(None)
-            .ok()
-            .map(|(loaded, _)| loaded.settings.node.data_dir);
-        let has_run = own_dir
-            .as_ref()
-            .is_some_and(|dir| durable::exists(&DataDir::new(dir).lock()));
-        // Otherwise the package may have overwritten the legacy program.
-        if has_run || unit.file.as_deref().is_some_and(is_packaged_unit) {
+    let legacy_dir = Translation::of(launch).map(|it| it.data_dir);
+    let is_own_unit = drop_ins::is_own_unit(unit);
+    if is_own_unit || programs::is_packaged_node(&wrapped.program) && !is_rolled_back(unit) {
+        let own_dir = launch.load(None).map(|(it, _)| it.settings.node.data_dir);
+        if unit.file.as_deref().is_some_and(is_packaged_unit) {
             return Some((false, own_dir.unwrap_or_default()));
         }
+        // Otherwise the package may have overwritten the legacy program.
+        let dir = own_dir.ok().or(legacy_dir.as_ref().ok().cloned());
+        let dir = DataDir::new(dir.unwrap_or_default());
+        let was_never_legacy =
+            durable::exists(&dir.lock()) && !durable::exists(&dir.legacy_metadata());
+        let is_kept = durable::exists(&drop_ins::kept_unit_variables_file(&unit.name));
+        if was_never_legacy || is_kept || has_served(&dir) {
+            return Some((false, dir.path().to_owned()));
+        }
     }
-    let dir = Translation::of(launch).map(|it| it.data_dir);
-    let is_kept = unit
-        .drop_ins
-        .contains(&drop_ins::kept_unit_file(&unit.name));
-    Some((!is_kept, dir.unwrap_or_default()))
+    Some((true, legacy_dir.unwrap_or_default()))
+}
+
+fn is_rolled_back(unit: &UnitFacts) -> bool {
+    let file = drop_ins::on_sqlite_file(&unit.name);
+    unit.drop_ins.contains(&file)
 }

@@ -67,6 +67,11 @@ impl NodeProcess {
             .filter_map(|path| path.strip_prefix(data_dir).ok());
         let program = process.exe().ok()?;
         let program = program.to_string_lossy();
+        let unit = unit_of(process);
+        let mut launch = launch_of(process)?;
+        if let Some(unit) = unit.as_ref().filter(|_| lock.is_some()) {
+            launch.add_variables_of_drop_in(unit);
+        }
         Some(Self {
             pid: process.pid,
             data_dir: data_dir.to_owned(),
@@ -75,8 +80,8 @@ impl NodeProcess {
             listens_on: open.listening(process),
             has_own_network: network_of(process)
                 != Process::myself().ok().as_ref().and_then(network_of),
-            unit: unit_of(process),
-            launch: launch_of(process)?,
+            unit,
+            launch,
             lost_program: program.strip_suffix(" (deleted)").map(PathBuf::from),
         })
     }

@@ -25,6 +25,7 @@ use crate::ctl::host::lock;
 use crate::ctl::host::plan::{FactSheet, Plan, summary};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::full_unit_name;
+use crate::ctl::host::setup::reverted_unit;
 use crate::ctl::host::steps::{DataStep, Step};
 use crate::ctl::host::systemd::systemctl;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
@@ -74,14 +75,15 @@ pub(super) fn run(
     }
     let _lock = lock::share_host(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
-    let mut host = HostFacts::read(unit.as_ref())?;
-    host.require_readable_records()?;
+    let Some(mut host) = reverted_unit::read_host(unit.as_ref(), &options.consent, json)? else {
+        return Ok(true);
+    };
     for node in &host.nodes {
         let name = &node.unit.name;
         // Only single nodes are upgraded by a restart, and only members get a part.
         let is_named = options.part.is_none() && unit.as_ref().is_none_or(|unit| unit == name);
         let is_replaced =
-            node.is_prepared() && node.has_run && host.running_legacy_node(name).is_none();
+            node.is_in_own_unit() && node.has_run && host.running_legacy_node(name).is_none();
         if is_named && is_replaced && host.record(name).is_none() {
             host.records.push(make_record(node)?);
         }

@@ -12,6 +12,7 @@ use serde_json::json;
 use super::PlanUndo;
 use super::facts::{BACKEND_VARIABLE, DataFigures, DataState, RollbackFacts};
 use crate::config::cluster_file::ClusterFile;
+use crate::config::unit_note::{self, UnitNote};
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs::{SHARED_NAMES, kept_name};
@@ -20,6 +21,7 @@ use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{
     LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER, drop_ins,
 };
+use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::fs::names::{DataDir, parent, with_suffix};
@@ -46,10 +48,12 @@ pub(super) fn plan(
         ));
         put_programs_back(&mut plan, facts);
         stop_both(&mut plan, record, &facts.files);
-        let prepared = drop_ins::prepared_unit_file(&record.legacy.unit);
-        if facts.files.has(&prepared) {
-            plan.add(FileStep::remove(prepared));
-        }
+        let own_unit = drop_ins::all_of_own_unit(&record.legacy.unit).into_iter();
+        plan.add_all(
+            own_unit
+                .filter(|it| facts.files.has(it))
+                .map(FileStep::remove),
+        );
         // Once a member has told the others how far it has come, they may convert their data. It must
         // then confirm no further write.
         if record.is_complete {
@@ -278,6 +282,13 @@ fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
     if let Some(owner) = record.legacy.config_dir_owner {
         let path = parent(&record.service.config_file()).to_owned();
         plan.add(FileStep::GiveDirectory { path, owner });
+    }
+    if !files.has(&unit_note::file(&record.legacy.unit)) {
+        plan.add(own_unit::write_note(&UnitNote {
+            unit: record.legacy.unit.clone(),
+            data_dir: record.data_dir.clone(),
+            service_config: record.service.config_file(),
+        }));
     }
 }
 

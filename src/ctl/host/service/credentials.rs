@@ -1,21 +1,27 @@
 //! Passes a service the secrets that systemd does not: those that have changed since the start, and all
-//! of them where a drop-in resets `LoadCredential=`, as the images of LXC and Incus do.
+//! of them where a drop-in resets `LoadCredential=`, as the images of LXC and Incus do. A legacy unit also
+//! gets `[http]` from the configuration of the packaged service that it stands in for.
 //!
 //! They go into the file that `config::sources::credentials` reads before systemd's own copies.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use nix::unistd::User;
+use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
+use super::drop_ins;
 use crate::config::keys_and_defaults::KEYS;
+use crate::config::translate::http_table_of;
 use crate::config::unit_credentials::{CredentialSource, invocation_link};
-use crate::config::{CredentialUpdate, credential_update_file};
+use crate::config::unit_note::UnitNote;
+use crate::config::{CredentialUpdate, SERVICE_TABLE, credential_update_file};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::MAX_TEXT_BYTES;
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::systemd::UnitFacts;
-use crate::fs::durable::{self, system_files, system_files::FileOwner};
+use crate::ctl::output;
+use crate::fs::durable::{self, system_files};
 use crate::input::secret;
 
 /// Makes the secrets that `unit` names now those of its current invocation. The file is written
@@ -25,32 +31,63 @@ pub(in crate::ctl::host) fn pass_to(unit: &str) -> Result<(), CtlError> {
     if unit.invocation.is_empty() {
         return Ok(());
     }
-    let update = changes(&unit)?;
+    let note = UnitNote::read(&unit.name).filter(|_| drop_ins::is_own_unit(&unit));
+    let mut update = changes(&unit, note.is_some())?;
+    let mut owner = unit.owner();
+    if let Some(note) = note {
+        match as_writer_of(&note.service_config, http_table_of) {
+            Ok(table) => drop(update.insert(SERVICE_TABLE.to_owned(), table)),
+            // The node then reads the file itself, which may be its own, and does not serve without it.
+            Err(error) => output::stderr_line(&Refusal::settings(&unit.name, &error).to_string()),
+        }
+        owner = unit.owner_of_node(&note.data_dir);
+    }
     let file = credential_update_file(&unit.invocation);
-    let mode = if update.is_empty() { 0o444 } else { 0o400 };
-    let user = User::from_name(&unit.user).ok().flatten().or_else(|| {
-        let uid: u32 = unit.user.parse().ok()?;
-        User::from_uid(uid.into()).ok()?
-    });
-    let owner = user.map(|user| FileOwner {
-        uid: user.uid.as_raw(),
-        gid: user.gid.as_raw(),
-    });
+    let has_secrets = update.values().any(Option::is_some);
+    let mode = if has_secrets { 0o400 } else { 0o444 };
     let json = serde_json::to_vec(&update).unwrap_or_default();
     Ok(system_files::write_file(&file, &json, mode, owner)?)
 }
 
+/// Whoever can write a configuration can name any file in it, so it is read with that user's permissions.
+fn as_writer_of<T>(config: &Path, read: impl FnOnce(&Path) -> T) -> T {
+    let paths = [durable::parent(config), config].into_iter();
+    let mut owners = paths.filter_map(|path| durable::metadata(path).ok());
+    let Some(uid) = owners.find_map(|it| (it.uid() != 0).then(|| Uid::from(it.uid()))) else {
+        return read(config);
+    };
+    let user = User::from_uid(uid).ok().flatten();
+    let gid = setfsgid(user.map_or(Gid::from_raw(uid.as_raw()), |user| user.gid));
+    let root = setfsuid(uid);
+    let result = read(config);
+    setfsuid(root);
+    setfsgid(gid);
+    result
+}
+
 /// What must replace the copies that systemd has made. A secret that is current stays out of the
 /// file, which other nodes of the host can read.
-fn changes(unit: &UnitFacts) -> Result<CredentialUpdate, CtlError> {
+///
+/// A legacy unit that runs as root may have a wrapper change the user. Its node cannot read those copies, and
+/// so gets every secret in the file.
+fn changes(unit: &UnitFacts, is_legacy_unit: bool) -> Result<CredentialUpdate, CtlError> {
     let settings = unit.settings();
+    let of_operator = drop_ins::settings_of_operator(unit);
+    let needs_all = is_legacy_unit && unit.user.is_empty();
     let is_starting = unit.sub_state == "start-pre";
     let mut update = CredentialUpdate::new();
     for key in KEYS.iter().filter(|key| key.secret).map(|key| key.path) {
-        let passed = passed(&unit.name, key);
-        let Some(source) = CredentialSource::of(&settings, &unit.name, key) else {
+        let passed = passed(&unit.name, key).filter(|_| !needs_all);
+        let Some(mut source) = CredentialSource::of(&settings, &unit.name, key) else {
             continue;
         };
+        // Our drop-in comes last, and so hides a line that the operator has added since it was written.
+        if let Some(own) = CredentialSource::of(&of_operator, &unit.name, key)
+            && own != source
+        {
+            source = own;
+            source.is_reset = true;
+        }
         let refuse = |cause| Refusal::Settings {
             unit: unit.name.clone(),
             reason: format!("the credential {key} {cause}"),
@@ -63,7 +100,7 @@ fn changes(unit: &UnitFacts) -> Result<CredentialUpdate, CtlError> {
                     return Err(refuse(withheld).into());
                 }
             }
-            None if is_starting || source.is_encrypted() || source.has_fallback => {}
+            None if is_starting && !needs_all || source.is_encrypted() || source.has_fallback => {}
             None => {
                 update.insert(key.to_owned(), None);
             }

@@ -3,12 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use super::{LOCAL_UNITS, TEMPLATE};
-use crate::config::legacy_unit::DROP_IN as PREPARED_UNIT;
+use crate::config::legacy_unit::DROP_IN as OWN_UNIT;
+use crate::config::unit_file::UnitSettings;
+use crate::config::unit_note;
+use crate::ctl::host::systemd::UnitFacts;
 
 /// Drop-ins apply in the order of their names. Those that must have the last word begin with `zz`.
 const GUARD: &str = "zz-aspenctl-guard.conf";
 const ON_SQLITE: &str = "zz-aspenctl-rollback.conf";
 const ON_SQLITE_VARIABLES: &str = "zz-aspenctl-rollback.env";
+/// Releases up to 1.1.0 wrote it for `--keep-unit`, in place of [`OWN_UNIT`].
 const KEPT_UNIT: &str = "zz-aspenctl-keep-unit.conf";
 const KEPT_UNIT_VARIABLES: &str = "zz-aspenctl-keep-unit.env";
 const DATA_ACCESS: &str = "10-aspenctl-upgrade.conf";
@@ -32,9 +36,21 @@ pub(in crate::ctl::host) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 
 /// Whether a procedure has written this file.
 pub(in crate::ctl::host) fn is_generated(file: &Path) -> bool {
-    [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT, PREPARED_UNIT]
+    [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT, OWN_UNIT]
         .iter()
         .any(|name| file.ends_with(name))
+}
+
+/// The settings of `unit` without those that a procedure has added.
+pub(in crate::ctl::host) fn settings_of_operator(unit: &UnitFacts) -> UnitSettings {
+    UnitSettings::read(unit.files().filter(|file| !is_generated(file)))
+        .located_at(unit.file.as_ref())
+}
+
+/// Whether it is a legacy unit that is set up to run this release.
+pub(in crate::ctl::host) fn is_own_unit(unit: &UnitFacts) -> bool {
+    let files = own_unit_files(&unit.name);
+    files.iter().any(|file| unit.drop_ins.contains(file))
 }
 
 pub(in crate::ctl::host) fn guard_file(unit: &str) -> PathBuf {
@@ -64,38 +80,26 @@ pub(in crate::ctl::host) const GUARD_WITHOUT_NODE: &str = "\
     [Service]\nType=simple\nRemainAfterExit=yes\nRestart=no\nPIDFile=\n\
     ExecStart=\nExecStart=/bin/true\nExecStartPost=\nExecStop=\n";
 
-pub(in crate::ctl::host) fn kept_unit_file(unit: &str) -> PathBuf {
-    dir_of(unit).join(KEPT_UNIT)
+/// The drop-in that has a legacy unit run this release, under its present name and under its former one.
+pub(in crate::ctl::host) fn own_unit_files(unit: &str) -> [PathBuf; 2] {
+    [OWN_UNIT, KEPT_UNIT].map(|name| dir_of(unit).join(name))
 }
 
+/// With this file, `--keep-unit` chooses the backend.
 pub(in crate::ctl::host) fn kept_unit_variables_file(unit: &str) -> PathBuf {
     dir_of(unit).join(KEPT_UNIT_VARIABLES)
 }
 
-/// A playbook may copy the legacy program over the packaged one. Only the latter names aspenctl. The check must not
-/// run the program, and must outlast a downgrade.
-/// journald can assign the message to the unit only while the shell lives, so the shell waits for it.
-const PROGRAM_CHECK: &str = r#"ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr/bin/aspen-node || { echo '/usr/bin/aspen-node is missing, or is the legacy program, which would lose writes. Install the package aspen again.' >&2; journalctl --sync; exit 78; }""#;
-
-/// Has a legacy unit run this release. `more` are further lines of `[Service]`.
-pub(in crate::ctl::host) fn kept_unit(unit: &str, more: &[String]) -> String {
-    let comment = "# Written by aspenctl upgrade. Do not remove this file: only aspenctl rollback goes back safely.";
-    with_variables(comment, unit, KEPT_UNIT_VARIABLES, more) + PROGRAM_CHECK + "\n"
+/// The lines with which `unit` reads that file.
+pub(in crate::ctl::host) fn kept_unit_variables(unit: &str) -> Vec<String> {
+    reading_variables(unit, KEPT_UNIT_VARIABLES)
 }
 
-pub(in crate::ctl::host) fn prepared_unit_file(unit: &str) -> PathBuf {
-    dir_of(unit).join(PREPARED_UNIT)
-}
-
-/// For a legacy unit whose program the package has replaced. It does not restart after the exit codes
-/// that only a person can fix. `more` are further lines of `[Service]`.
-pub(in crate::ctl::host) fn prepared_unit(more: &[String]) -> String {
-    format!(
-        "# Written by the package aspen, which has replaced this unit's program.\n\
-         # Do not remove this file: only aspenctl rollback goes back safely.\n\
-         [Service]\n{}\nRestartPreventExitStatus=64 65 66 73 77 78\n{PROGRAM_CHECK}\n",
-        more.join("\n")
-    )
+/// All that makes `unit` run this release, in the order in which it is removed.
+pub(in crate::ctl::host) fn all_of_own_unit(unit: &str) -> [PathBuf; 4] {
+    let [present, former] = own_unit_files(unit);
+    let variables = kept_unit_variables_file(unit);
+    [unit_note::saved_files(unit), present, former, variables]
 }
 
 pub(in crate::ctl::host) fn data_access_file(unit: &str) -> PathBuf {
@@ -113,21 +117,18 @@ pub(in crate::ctl::host) fn on_sqlite_variables_file(unit: &str) -> PathBuf {
 /// Puts a legacy unit on its SQLite backend. `more` are further lines of `[Service]`.
 pub(in crate::ctl::host) fn on_sqlite(unit: &str, more: &[String]) -> String {
     let comment = "# Written by aspenctl rollback. The data is in SQLite: on redb, this node would start empty.";
-    with_variables(comment, unit, ON_SQLITE_VARIABLES, more)
+    let lines = [&reading_variables(unit, ON_SQLITE_VARIABLES), more].concat();
+    format!("{comment}\n[Service]\n{}\n", lines.join("\n"))
 }
 
-fn with_variables(comment: &str, unit: &str, file_name: &str, more: &[String]) -> String {
+fn reading_variables(unit: &str, file_name: &str) -> Vec<String> {
     // The path is a pattern, in which the backslash of an escaped name would not match itself.
     let pattern = dir_of(&unit.replace('\\', "?")).join(file_name);
-    let mut lines = vec![
-        comment.to_owned(),
-        "[Service]".to_owned(),
+    vec![
         "Environment=ASPEN_STORAGE_BACKEND=sqlite".to_owned(),
         "# Only a later file overrides the unit's own environment files.".to_owned(),
         format!("EnvironmentFile={}", pattern.display()),
-    ];
-    lines.extend_from_slice(more);
-    lines.join("\n") + "\n"
+    ]
 }
 
 /// A line of an environment file.

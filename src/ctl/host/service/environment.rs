@@ -62,7 +62,10 @@ pub(crate) fn of_local_node() -> Vec<(OsString, OsString)> {
 
 /// Empty if no node could start with them: one that runs was started with others.
 pub(in crate::ctl::host) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
-    let mut variables = variables_of(&launch_of(&service.unit()));
+    let unit = service.serving_unit();
+    let mut launch = launch_of(&unit);
+    launch.add_variables_of_drop_in(&unit);
+    let mut variables = variables_of(&launch);
     // A user who may not read the file can still use the address.
     let is_readable = |file: &String| read_text(Path::new(file)).is_some();
     variables.retain(|name, value| name != CONFIG || is_readable(value));

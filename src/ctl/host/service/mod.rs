@@ -16,10 +16,8 @@ use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
-use super::systemd::{UnitFacts, trial};
 use crate::config::DEFAULT_FILE;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
+use crate::config::unit_note::UnitNote;
 use crate::fs::durable::{self, system_files::FileOwner};
 
 /// The configuration that the packages install.
@@ -121,9 +119,16 @@ impl PackagedService {
 
     /// The file from which the unit loads the secret `key`.
     pub(super) fn credential(&self, key: &str) -> PathBuf {
-        let unit = self.unit();
-        let name = format!("{}.{key}", unit.trim_end_matches(".service"));
-        Path::new(CREDENTIAL_STORE).join(name)
+        Path::new(CREDENTIAL_STORE).join(self.credential_name(key))
+    }
+
+    pub(super) fn credential_name(&self, key: &str) -> String {
+        format!("{}.{key}", self.unit().trim_end_matches(".service"))
+    }
+
+    /// The unit that runs its node. That may be a legacy unit, which stands in for it.
+    pub(super) fn serving_unit(&self) -> String {
+        UnitNote::standing_in_for(&self.config_file()).map_or_else(|| self.unit(), |note| note.unit)
     }
 
     /// Its copy of the cluster file, which only root may read.
@@ -170,16 +175,6 @@ pub(super) fn owner() -> Result<FileOwner, Refusal> {
         }),
         _ => Err(Refusal::NoPackage),
     }
-}
-
-/// Prints the settings of `unit` as the installed program reads them, or why it refuses them.
-pub(super) fn print_settings(unit: &str) -> Result<bool, CtlError> {
-    let checked = trial::check_config(&UnitFacts::of(unit)?, NODE_PROGRAM);
-    let (Ok(text) | Err(text)) = &checked;
-    for line in text.lines() {
-        output::line(line)?;
-    }
-    Ok(checked.is_ok())
 }
 
 /// A name as an operator types it, with the suffix that systemd would add.

@@ -1,19 +1,21 @@
 //! Turns the nightly backups on for a node that `upgrade` or `join` sets up. A package that was upgraded
 //! leaves the timer as it was, which may be disabled.
 
+use crate::config::legacy_unit;
 use crate::ctl::host::plan::Plan;
-use crate::ctl::host::steps::{Step, UnitStep};
-use crate::ctl::host::systemd::systemctl;
+use crate::ctl::host::steps::{FileStep, Step, UnitStep};
+use crate::ctl::host::systemd::UnitFacts;
 
 const TIMER: &str = "aspen-backup.timer";
 
-/// Appends the steps if `plan` enables a node. A masked timer stays masked.
+/// Appends the steps if `plan` sets a node up. A masked timer stays masked.
 pub(in crate::ctl::host) fn add_to(mut plan: Plan) -> Plan {
-    let enables_node = |step: &Step| matches!(step, Step::Unit(UnitStep::Enable { .. }));
-    if plan.steps.iter().any(enables_node)
-        && systemctl(&["show", "-P", "UnitFileState", TIMER])
-            .is_ok_and(|state| state.trim() == "disabled")
-    {
+    let sets_node_up = |step: &Step| match step {
+        Step::Unit(UnitStep::Enable { .. }) => true,
+        Step::File(FileStep::Write { path, .. }) => path.ends_with(legacy_unit::DROP_IN),
+        _ => false,
+    };
+    if plan.steps.iter().any(sets_node_up) && UnitFacts::of(TIMER).is_ok_and(|it| it.is_disabled) {
         plan.add(UnitStep::enable(TIMER));
         plan.add(UnitStep::Start(TIMER.to_owned()));
     }

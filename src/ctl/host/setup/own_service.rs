@@ -14,6 +14,7 @@ use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::output;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::migration::detect::summary::has_served;
 use crate::protocol::api::responses::Status;
 
 /// A packaged service, which need not have run.
@@ -93,8 +94,7 @@ impl OwnService {
         let unit = self.service.unit();
         let dir = self.data_dir();
         let is_legacy = facts.node(&unit).is_some_and(|node| node.is_legacy);
-        let has_legacy_files =
-            durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
+        let has_legacy_files = durable::exists(&dir.legacy_metadata()) && !has_served(&dir);
         if is_legacy
             || has_legacy_files
             || legacy_files::is_swapping(&dir)

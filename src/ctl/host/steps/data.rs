@@ -95,11 +95,19 @@ impl DataStep {
                 dir: dir.clone(),
                 name: format!("{SET_ASIDE}-empty-{}", time_stamp()),
             }),
+            Self::Give { dir, .. } => {
+                let owner_of = |path: &Path| Some(FileOwner::of(&durable::metadata(path).ok()?));
+                Some(Self::Give {
+                    dir: dir.clone(),
+                    user: "who had it".to_owned(),
+                    dir_owner: owner_of(dir.path())?,
+                    file_owner: owner_of(&dir.raft_log())?,
+                })
+            }
             // A start carries on from whatever these have done.
             Self::Rebuild(_) | Self::Create(_) => None,
             // These lead to another release or another cluster. No plan reverses them.
-            Self::Give { .. }
-            | Self::ConvertForLegacy { .. }
+            Self::ConvertForLegacy { .. }
             | Self::ExchangeLegacyFiles { .. }
             | Self::Swap(_)
             | Self::DiscardLegacyFiles(_)

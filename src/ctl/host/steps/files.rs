@@ -103,7 +103,7 @@ impl FileStep {
         }
     }
 
-    pub(super) fn run(&self) -> Result<(), CtlError> {
+    pub(crate) fn run(&self) -> Result<(), CtlError> {
         match self {
             Self::Write {
                 path, text, mode, ..
@@ -136,8 +136,13 @@ impl FileStep {
                 }]);
             }
             Self::Write { path, .. } | Self::Remove { path, .. } => vec![path.clone()],
-            // The opposite command undoes it.
-            Self::GiveDirectory { .. } => Vec::new(),
+            Self::GiveDirectory { path, .. } => {
+                let dir = durable::metadata(path).map_err(CtlError::file("read", path))?;
+                return Ok(vec![Self::GiveDirectory {
+                    path: path.clone(),
+                    owner: FileOwner::of(&dir),
+                }]);
+            }
             Self::PutBack(file) => vec![file.path.clone()],
             Self::Install { files, .. } => files.iter().map(|file| file.path.clone()).collect(),
             // These two edit the file to which a link leads.

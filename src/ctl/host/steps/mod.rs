@@ -39,13 +39,12 @@ pub(super) enum Step {
 
 impl Step {
     /// Makes the data of a kept unit available, which may be mounted only while that unit runs. The unit
-    /// must be guarded and stopped before these steps, and stopped again after the work on its data.
-    pub(super) fn start_without_node(unit: &str) -> [Self; 4] {
+    /// must be guarded, stopped and without its drop-in before these steps, and stopped again after the work
+    /// on its data.
+    pub(super) fn start_without_node(unit: &str) -> [Self; 2] {
         let purpose = format!("Have {unit} run its hooks without a node");
         let guard = drop_ins::GUARD_WITHOUT_NODE.to_owned();
         [
-            FileStep::remove(drop_ins::kept_unit_file(unit)).into(),
-            FileStep::remove(drop_ins::kept_unit_variables_file(unit)).into(),
             FileStep::write(drop_ins::guard_file(unit), guard, &purpose).into(),
             UnitStep::Start(unit.to_owned()).into(),
         ]

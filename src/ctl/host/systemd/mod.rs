@@ -16,10 +16,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use nix::unistd::User;
+
 pub(super) use crate::config::unit_file;
 use crate::config::unit_file::UnitSettings;
 use crate::ctl::error::CtlError;
-use crate::fs::durable;
+use crate::fs::durable::{self, system_files::FileOwner};
 
 const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,ControlGroup,User,WorkingDirectory,ExecStart,Environment,EnvironmentFiles,UnsetEnvironment,\
@@ -39,6 +41,8 @@ pub(super) struct UnitFacts {
     pub(super) active_state: String,
     pub(super) sub_state: String,
     pub(super) is_enabled: bool,
+    /// A unit without `[Install]` is neither.
+    pub(super) is_disabled: bool,
     pub(super) file: Option<PathBuf>,
     pub(super) drop_ins: Vec<PathBuf>,
     /// 0 if there is none.
@@ -103,7 +107,10 @@ impl UnitFacts {
                 "LoadState" => unit.load_state = value.into(),
                 "ActiveState" => unit.active_state = value.into(),
                 "SubState" => unit.sub_state = value.into(),
-                "UnitFileState" => unit.is_enabled = value == "enabled",
+                "UnitFileState" => {
+                    unit.is_enabled = value == "enabled";
+                    unit.is_disabled = value == "disabled";
+                }
                 "FragmentPath" if !value.is_empty() => unit.file = Some(value.into()),
                 "DropInPaths" => unit.drop_ins = words().iter().map(PathBuf::from).collect(),
                 "MainPID" => unit.main_pid = value.parse().unwrap_or(0),
@@ -169,6 +176,39 @@ impl UnitFacts {
             }
         }
         Ok(found)
+    }
+
+    /// Its state, as the end of a sentence that begins with its name.
+    pub(super) fn state(&self) -> &'static str {
+        match self.active_state.as_str() {
+            "inactive" if self.is_masked() => "is masked",
+            "inactive" => "is stopped",
+            "failed" => "has failed",
+            "deactivating" if self.exit_code != 0 => "has failed",
+            _ if self.has_ended() => "has failed, and systemd keeps restarting it",
+            "activating" => "is starting",
+            "deactivating" => "is stopping",
+            _ => "is running",
+        }
+    }
+
+    /// Its user, with that user's group. `None` for root, and for a user that does not exist.
+    pub(super) fn owner(&self) -> Option<FileOwner> {
+        let user = match self.user.parse::<u32>() {
+            Ok(uid) => User::from_uid(uid.into()),
+            Err(_) => User::from_name(&self.user),
+        };
+        user.ok()?.map(|user| FileOwner {
+            uid: user.uid.as_raw(),
+            gid: user.gid.as_raw(),
+        })
+    }
+
+    /// The user of its node. If the unit does not tell, as with a wrapper that changes the user, it is the
+    /// owner of the node's data.
+    pub(super) fn owner_of_node(&self, data_dir: &Path) -> Option<FileOwner> {
+        let of_data = || durable::metadata(&durable::resolved_dir(data_dir).ok()?).ok();
+        self.owner().or_else(|| Some(FileOwner::of(&of_data()?)))
     }
 
     pub(super) fn has_bad_setting(&self) -> bool {

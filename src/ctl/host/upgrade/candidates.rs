@@ -5,6 +5,7 @@ use serde_json::json;
 use super::member::MemberUpgradeFacts;
 use super::stage::{is_disturbed, require_usable_config};
 use super::{legacy_node, set_up, to_sqlite};
+use crate::config::values::Backend;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::plan::Plan;
@@ -17,6 +18,7 @@ use crate::os::exit::Exit;
 
 /// A node that is not yet where an upgrade leads.
 pub(super) enum Upgradable<'a> {
+    /// It is in its legacy unit, on either release.
     Legacy(&'a FoundNode),
     /// An upgrade or a rollback has begun.
     Unfinished(&'a UpgradeRecord),
@@ -43,7 +45,7 @@ impl Upgradable<'_> {
         }
     }
 
-    pub(super) fn is_named(&self, unit: &str) -> bool {
+    fn is_named(&self, unit: &str) -> bool {
         match self {
             Self::Unfinished(record) | Self::Disturbed(record) => record.concerns(unit),
             _ => self.unit() == unit,
@@ -51,7 +53,27 @@ impl Upgradable<'_> {
     }
 }
 
-pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
+/// Those in `unit`, if one is named. A node that serves this release from its own unit is a candidate only if
+/// it is to leave that unit, and only after all others.
+pub(super) fn candidates<'a>(
+    facts: &'a HostFacts,
+    unit: Option<&str>,
+    keeps_unit: bool,
+) -> Vec<Upgradable<'a>> {
+    let is_meant = |it: &Upgradable<'_>| unit.is_none_or(|unit| it.is_named(unit));
+    let mut found = unfinished(facts, keeps_unit);
+    found.retain(is_meant);
+    if found.is_empty() && !keeps_unit {
+        let own = facts
+            .nodes
+            .iter()
+            .filter(|it| it.is_in_own_unit() && it.has_run);
+        found.extend(own.map(Upgradable::Legacy).filter(is_meant));
+    }
+    found
+}
+
+fn unfinished(facts: &HostFacts, keeps_unit: bool) -> Vec<Upgradable<'_>> {
     let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
     let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
     for record in &facts.records {
@@ -59,7 +81,7 @@ pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
         // With the service's drop-in, the unit is no longer the legacy one, whatever runs in it.
         let is_free = !durable::exists(&drop_ins::guard_file(unit))
             && !durable::exists(&drop_ins::data_access_file(unit))
-            && !durable::exists(&drop_ins::kept_unit_file(unit));
+            && !durable::exists(&drop_ins::kept_unit_variables_file(unit));
         // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
         if let Some(node) = facts.running_legacy_node(unit)
             && is_free
@@ -78,10 +100,17 @@ pub(super) fn candidates(facts: &HostFacts) -> Vec<Upgradable<'_>> {
         .nodes
         .iter()
         .filter(|node| !node.is_legacy && !taken_dirs.contains(&&node.data_dir));
-    found.extend(
-        own.filter(|node| to_sqlite::is_due(node))
-            .map(Upgradable::OnRedb),
-    );
+    for node in own.filter(|node| to_sqlite::is_due(node)) {
+        let is_on_sqlite = || {
+            let loaded = node.next_launch().load(None);
+            loaded.is_ok_and(|(it, _)| it.settings.cluster.storage_backend == Backend::Sqlite)
+        };
+        if !node.is_in_own_unit() || keeps_unit && is_on_sqlite() {
+            found.push(Upgradable::OnRedb(node));
+        } else {
+            found.push(Upgradable::Legacy(node));
+        }
+    }
     found
 }
 

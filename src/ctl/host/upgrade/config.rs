@@ -7,13 +7,16 @@ use super::stage::{UpgradeStage, is_lost};
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::translate::{self, Translation};
+use crate::config::unit_credentials::CredentialSource;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::file::random_secret;
 use crate::ctl::host::facts::files::FileListing;
+use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::plan::summary::modified;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{PACKAGED_CONFIG, owner};
+use crate::ctl::host::service::drop_ins::settings_of_operator;
+use crate::ctl::host::service::{PACKAGED_CONFIG, PackagedService, owner};
 use crate::ctl::host::setup::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::host::steps::{FileStep, legacy_files};
 use crate::ctl::host::upgrade_record::{SERVICE_SUFFIX, UpgradeRecord};
@@ -171,6 +174,42 @@ fn load_checked(
         });
     }
     Ok(loaded)
+}
+
+/// Fails if `node` has a token in its own unit that it would lack as `service`, with the configuration `new`.
+pub(super) fn require_same_protection(
+    node: &FoundNode,
+    new: &LoadedConfig,
+    service: &PackagedService,
+) -> Result<(), Refusal> {
+    if !node.is_in_own_unit() {
+        return Ok(());
+    }
+    let unit = &node.unit.name;
+    let old = node.launch().load(None).ok();
+    let mut keys = Vec::from_iter(old.iter().flat_map(|(old, _)| old.secret_keys()));
+    // systemd loads the credentials of a unit only while it runs.
+    for settings in [settings_of_operator(&node.unit), node.unit.settings()] {
+        let has_file = |key: &&str| {
+            CredentialSource::of(&settings, unit, key)
+                .is_some_and(|it| matches!(it.file(), Ok(Some(_))))
+        };
+        keys.extend(
+            ["http.token", "http.admin_token"]
+                .into_iter()
+                .filter(has_file),
+        );
+    }
+    let Some(key) = keys.into_iter().find(|key| !new.is_given(key)) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "{} would lack {key}. Put that secret into {}, or a client into {}",
+        service.unit(),
+        service.credential(key).display(),
+        service.config_file().display()
+    );
+    Err(Refusal::needs_own_unit(unit, &reason))
 }
 
 fn open_port_warning(record: &UpgradeRecord) -> String {

@@ -3,20 +3,22 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::config::ServiceConfig;
+use super::config::{self, ServiceConfig};
 use super::legacy_node::NodeToUpgrade;
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use super::stage::UpgradeStage;
 use super::{kept_unit, running_node};
 use crate::config::launch::Launch;
 use crate::config::translate::is_legacy_variable;
+use crate::config::unit_note::UnitNote;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::files::FileListing;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::programs;
 use crate::ctl::host::facts::start::StartFacts;
-use crate::ctl::host::service::drop_ins::for_instance;
+use crate::ctl::host::service::drop_ins::{self, for_instance};
 use crate::ctl::host::service::{self, LOCAL_UNITS};
+use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::steps::legacy_files;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
@@ -36,8 +38,10 @@ pub(super) struct UpgradeFacts {
     pub(super) config: ServiceConfig,
     /// The user of the packaged services.
     pub(super) owner: FileOwner,
-    /// The text of the drop-in that lets the service use the data.
+    /// The text of [`UpgradeRecord::new_drop_in`].
     pub(super) drop_in: String,
+    /// `None` unless the node stays in its unit.
+    pub(super) note: Option<UnitNote>,
     /// The units that matter here, and that run or are starting.
     pub(super) running_units: Vec<String>,
     /// Whether the service has taken the legacy node's place already.
@@ -85,8 +89,12 @@ impl UpgradeFacts {
         let owner = service::owner()?;
         let shadowing_paths = programs::shadowing_paths();
         let files = FileListing::read(record.directories(&shadowing_paths));
-        let mut config = if record.keeps_unit() {
-            kept_unit::expected_config(&mut record, is_live)?
+        let unit = record.legacy.unit.clone();
+        let note = record
+            .keeps_unit()
+            .then(|| kept_unit::note_of(&unit, &record.data_dir, host));
+        let mut config = if let Some(note) = &note {
+            kept_unit::expected_config(&mut record, note, is_live)?
         } else {
             let mut launch = ServiceUnit::read(&record, &files)?.launch()?;
             if is_new {
@@ -98,6 +106,15 @@ impl UpgradeFacts {
             ServiceConfig::read(&record, &files, launch, node.stage, is_live)?
         };
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
+        let drop_in = match (&note, &record.kept_unit) {
+            (Some(note), Some(kept)) => {
+                let mut lines = drop_ins::kept_unit_variables(&unit);
+                lines.retain(|line| !kept.lines.contains(line));
+                lines.extend_from_slice(&kept.lines);
+                own_unit::drop_in(&UnitFacts::of(&unit)?, note, &lines)
+            }
+            _ => sandbox::drop_in(&record, &config.loaded, owner),
+        };
         let names = [
             record.legacy.unit.clone(),
             record.new_unit(),
@@ -113,7 +130,8 @@ impl UpgradeFacts {
             stage: node.stage,
             warnings: node.warnings,
             owner,
-            drop_in: sandbox::drop_in(&record, &config.loaded, owner),
+            drop_in,
+            note,
             is_service_up: !is_new
                 && running_units.contains(&record.new_unit())
                 && (!record.keeps_unit() || files.has(&record.new_drop_in()))
@@ -152,6 +170,12 @@ impl UpgradeFacts {
         if self.is_service_up || is_unmounted {
             return Ok(());
         }
+        if self.is_new()
+            && !self.record.keeps_unit()
+            && let Some(node) = host.node(&self.record.legacy.unit)
+        {
+            config::require_same_protection(node, &self.config.loaded, &self.record.service)?;
+        }
         if let Some(data) = &self.data
             && is_legacy_up(&self.record, host)
         {
@@ -173,7 +197,7 @@ impl UpgradeFacts {
             ServiceUnit::read(&self.record, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
         }
         if !self.is_swapping && !self.record.must_rejoin() {
-            let is_in_use = is_legacy_up(&self.record, host) || legacy_files::is_catching_up();
+            let is_in_use = self.is_up(&self.record.legacy.unit) || legacy_files::is_catching_up();
             let data = self.data.as_ref();
             self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
         }

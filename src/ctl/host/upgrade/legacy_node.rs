@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::stage::{UpgradeStage, has_former_config_again, has_legacy_unit_again, is_lost};
 use super::{config, dependencies, running_node, service_choice, set_up};
+use crate::config::ConfigError;
 use crate::config::legacy::LegacySettings;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
@@ -17,6 +18,7 @@ use crate::ctl::host::upgrade_record::{DisplacedFile, FORMAT_VERSION, LegacyNode
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::detect::standalone;
+use crate::migration::detect::summary::has_served;
 
 /// A record, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {
@@ -34,20 +36,24 @@ impl NodeToUpgrade {
         record: UpgradeRecord,
         translation: Translation,
         mut warnings: Vec<String>,
-    ) -> Self {
+    ) -> Result<Self, CtlError> {
+        if !translation.lost_protection.is_empty() {
+            let error = ConfigError::Invalid(translation.lost_protection);
+            return Err(Refusal::settings(&node.unit.name, &error).into());
+        }
         if !translation.skipped.is_empty() {
             let names = translation.skipped.join(", ");
             warnings.push(format!(
                 "These settings are left out, because neither release can read them: {names}."
             ));
         }
-        Self {
+        Ok(Self {
             record,
             stage: UpgradeStage::New,
             legacy_settings: translation.legacy,
             legacy_variables: node.launch().variables.into_keys().collect(),
             warnings,
-        }
+        })
     }
 
     /// Each file of the legacy node that is back in the service's way is displaced once more.
@@ -115,7 +121,15 @@ pub(super) fn of(node: &FoundNode, facts: &HostFacts) -> Result<NodeToUpgrade, C
     let (translation, mut warnings) = translate(node)?;
     let carried_over = set_up::sort_directives(node, &translation, &mut warnings)?;
     let mut record = first_record(node, &translation)?;
-    record.service = service_choice::choose(node, facts)?;
+    // The unit of a node that was kept no longer shows its legacy program.
+    if let Some(kept) = facts
+        .record(&node.unit.name)
+        .filter(|_| record.ran_this_release)
+    {
+        record.legacy.command.clone_from(&kept.legacy.command);
+        record.legacy.program.clone_from(&kept.legacy.program);
+    }
+    record.service = service_choice::choose(&node.unit.name, &node.data_dir, facts)?;
     require_own_config(node, &record.service, facts)?;
     record.make_stamp_unique();
     record.carried_over = [carried_over, dependencies::read(&record)?].concat();
@@ -129,7 +143,7 @@ pub(super) fn of(node: &FoundNode, facts: &HostFacts) -> Result<NodeToUpgrade, C
     record.config = config::first_text(&record, &translation, &mut warnings)?;
     warnings.extend(service_choice::warnings(node, &record, facts));
     warnings.extend(set_up::tmpfiles_warnings(&record.data_dir));
-    Ok(NodeToUpgrade::new(node, record, translation, warnings))
+    NodeToUpgrade::new(node, record, translation, warnings)
 }
 
 /// A record that says nothing of the node's future unit yet.
@@ -153,6 +167,7 @@ pub(super) fn first_record(
         displaced: Vec::new(),
         member: None,
         kept_unit: None,
+        ran_this_release: !node.is_legacy && has_served(&DataDir::new(&node.data_dir)),
         service: PackagedService::default(),
     })
 }

@@ -5,12 +5,11 @@
 //!   settings of its unit, and `running_node` corrects the others by what its process does.
 //!   `service_choice` names its successor, `dependencies` places that among the other units, and
 //!   `member` adds what a cluster needs.
-//! - `kept_unit` makes the record of a node that stays in its own unit. `prepared_unit` lets a restart do
-//!   without this command.
+//! - `kept_unit` makes the record of a node that stays in its own unit.
+//! - `verdict` says what each node's next start would do, and which commands finish its upgrade.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `remote` for all members of a cluster.
-//! - `ownership` gives the service its files again at each later start.
 //!
 //! A dry run runs no hook, and does not check that `/etc` is writable. If it is not, the first step fails,
 //! before anything stops. With systemd 257, a data directory whose path has quotes is refused, also before
@@ -24,21 +23,20 @@ mod config;
 mod dependencies;
 pub(super) mod directives;
 mod facts;
-mod kept_unit;
+pub(super) mod kept_unit;
 mod legacy_node;
 mod member;
-mod ownership;
 mod plan;
-mod prepared_unit;
 mod remote;
 mod running_node;
-mod sandbox;
+pub(super) mod sandbox;
 mod service_choice;
-mod set_up;
+pub(super) mod set_up;
 mod stage;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;
+pub(super) mod verdict;
 
 use std::path::PathBuf;
 
@@ -49,22 +47,24 @@ use self::candidates::{
     Upgradable, candidates, require_upgrades_work, without_candidate, without_id,
 };
 use self::facts::UpgradeFacts;
-pub(super) use self::kept_unit::record_of_prepared;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
 use super::cluster::file;
 use super::cluster::remote::parse_template;
-use super::facts::nodes::HostFacts;
+use super::facts::nodes::{FoundNode, HostFacts};
 use super::lock::take_host;
 use super::plan::{FactSheet, summary};
 use super::refusal::Refusal;
+use super::rollback;
 use super::service::full_unit_name;
+use super::setup::reverted_unit;
 use super::steps::Step;
 use super::systemd::UnitFacts;
 use super::upgrade_record::UpgradeRecord;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::ctl::output;
 use crate::fs::names::DataDir;
 use crate::input::path::visible_path;
 
@@ -98,51 +98,11 @@ pub(crate) struct UpgradeOptions {
     /// --via undoes a rollback, with a cluster file whose credentials may have been revoked since
     #[arg(long, hide = true)]
     keep_credentials: bool,
-    /// The trial of a service's sandbox runs this in it
-    #[arg(long, hide = true, value_name = "JSON")]
-    check_sandbox: Option<String>,
-    /// The packaged units run this before each start
-    #[arg(long, hide = true, value_name = "UNIT")]
-    restore_owner: Option<String>,
-    /// The packaged units run this before each start and each reload
-    #[arg(long, hide = true, value_name = "UNIT")]
-    pass_credentials: Option<String>,
-    /// The units of the nightly backup run this first
-    #[arg(long, hide = true, value_name = "UNIT")]
-    prepare_backup: Option<String>,
-    /// The packages run this before they restart a node
-    #[arg(long, hide = true, value_name = "UNIT")]
-    check_unit: Option<String>,
-    /// The packages run this once their files are in place
-    #[arg(long, hide = true)]
-    prepare_units: bool,
     #[command(flatten)]
     consent: ConsentOptions,
 }
 
-pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
-    if let Some(needs) = &options.check_sandbox {
-        return check_sandbox(needs);
-    }
-    if let Some(unit) = &options.restore_owner {
-        return ownership::restore(unit).map(|()| true);
-    }
-    if let Some(unit) = &options.pass_credentials {
-        return super::service::credentials::pass_to(unit).map(|()| true);
-    }
-    if let Some(unit) = &options.prepare_backup {
-        return super::nightly_backup::prepare(unit);
-    }
-    if let Some(unit) = &options.check_unit {
-        return super::service::print_settings(unit);
-    }
-    if options.prepare_units {
-        return prepared_unit::prepare_all().map(|()| true);
-    }
-    upgrade(options, json)
-}
-
-fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
+pub(super) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     // An undo keeps the member's own CA, and must not fail for a wrong clock.
     let read = if options.keep_credentials {
@@ -160,10 +120,17 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
         // It may be an alias.
         unit = Some(UnitFacts::of(name)?.name);
     }
-    let host = HostFacts::read(unit.as_ref())?;
-    host.require_readable_records()?;
-    let mut candidates = candidates(&host);
-    candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
+    if consent.dry_run && !json && !output::is_report() {
+        for verdict in verdict::of_all(&HostFacts::read(unit.as_ref())?) {
+            if unit.as_ref().is_none_or(|unit| *unit == verdict.unit) {
+                output::line(&format!("{verdict}\n"))?;
+            }
+        }
+    }
+    let Some(host) = reverted_unit::read_host(unit.as_ref(), consent, json)? else {
+        return Ok(true);
+    };
+    let mut candidates = candidates(&host, unit.as_deref(), options.keep_unit);
     if let Some(id) = options.id {
         let other_id = candidates.first().and_then(Upgradable::id);
         candidates.retain(|it| it.id() == Some(id));
@@ -211,8 +178,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
                 plan.found
                     .add_fields(json!(member::MemberUpgradeFacts::default()));
             }
-            let summary =
-                || to_sqlite::summary(found, prepared_unit::rollback_command(found, &host));
+            let summary = || to_sqlite::summary(found, rollback_command(found, &host));
             return plan.carry_out(consent, json, summary);
         }
         _ => {
@@ -242,6 +208,11 @@ fn replace(
     facts.read_checks(host)?;
     let can_roll_back = facts.rollback_problem.is_none();
     let mut plan = plan::plan(facts, host, !options.with_others)?;
+    if options.consent.dry_run && json {
+        let mut verdicts = verdict::of_all(host).into_iter();
+        let verdict = verdicts.find(|it| it.unit == record.legacy.unit);
+        plan.found.add_fields(json!({"verdict": verdict}));
+    }
     if options.with_others {
         super::plan::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     }
@@ -250,11 +221,12 @@ fn replace(
     })
 }
 
-fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
-    let needs = serde_json::from_str::<sandbox::SandboxNeeds>(needs);
-    let needs = needs.map_err(|error| CtlError::Usage(error.to_string()))?;
-    needs.check().map_err(CtlError::Transient)?;
-    Ok(true)
+/// `None` unless the node is in its legacy unit, and could go back.
+fn rollback_command(node: &FoundNode, host: &HostFacts) -> Option<String> {
+    let works = node.is_in_own_unit()
+        && kept_unit::record_of_prepared(node)
+            .is_ok_and(|record| rollback::problem(&record, host).is_none());
+    works.then(|| host.command_for("rollback", &node.unit.name))
 }
 
 /// The steps that undo a failed rollback of the legacy unit `unit`.

@@ -14,6 +14,7 @@ use super::config::ConfigOrigin;
 use super::facts::{NETWORK, UpgradeFacts};
 use super::member;
 use super::stage::UpgradeStage;
+use crate::config::unit_note;
 use crate::config::values::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
@@ -22,6 +23,7 @@ use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::rollback;
 use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER, drop_ins};
+use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
 use crate::ctl::host::upgrade_record::{DisplacedFile, KeptUnit, UpgradeRecord};
 use crate::fs::names::{DataDir, parent};
@@ -85,7 +87,7 @@ pub(super) fn plan(
     }
     plan.add(await_node(&facts));
     // A node whose live migration has failed serves on. A rollback would need that same migration.
-    if is_alone && settings.migration.mode != MigrationMode::Live {
+    if is_alone && settings.migration.mode != MigrationMode::Live && !record.ran_this_release {
         undo_steps_so_far(&mut plan, &facts);
     }
     plan.add(FileStep::save(
@@ -113,6 +115,12 @@ fn await_node(facts: &UpgradeFacts) -> UnitStep {
 /// The legacy node comes back only if it ran, or if an interrupted command has stopped it.
 fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
     let unit = facts.record.legacy.unit.clone();
+    if facts.record.ran_this_release {
+        if facts.is_new() && facts.is_up(&unit) {
+            plan.undo_steps_so_far(Undo::Reverse, format!("{unit} runs again as it does now"));
+        }
+        return;
+    }
     let was_stopped = facts.is_new() && !facts.is_up(&unit);
     let was_replaced = facts.is_service_up || facts.stage == UpgradeStage::Disturbed;
     if was_replaced || was_stopped || facts.rollback_problem.is_some() {
@@ -132,7 +140,13 @@ fn has_handed_over(facts: &UpgradeFacts) -> bool {
     let service = facts.record.new_unit();
     let is_in_the_way =
         |file: &DisplacedFile| facts.files.has(&file.path) && !file.is_aside(&facts.files);
+    // The package writes the same drop-in, but chooses no backend.
+    let lacks_backend = facts.record.keeps_unit()
+        && !facts
+            .files
+            .has(&drop_ins::kept_unit_variables_file(&service));
     !facts.is_new()
+        && !lacks_backend
         && !facts.record.displaced.iter().any(is_in_the_way)
         && facts.files.has(&facts.record.new_drop_in())
         && !facts.files.has(&drop_ins::guard_file(&service))
@@ -186,10 +200,15 @@ fn describe(facts: &UpgradeFacts, host: &HostFacts) -> Result<Plan, CtlError> {
 
 fn describe_node(record: &UpgradeRecord, host: &HostFacts, stage: UpgradeStage) -> FactSheet {
     let legacy = &record.legacy;
-    let is_running = host.running_legacy_node(&legacy.unit).is_some();
+    let is_running = host
+        .node(&legacy.unit)
+        .is_some_and(|it| it.process.is_some());
     let state = if is_running { "running" } else { "stopped" };
     let unit = &legacy.unit;
     let mut sheet = FactSheet::new(match stage {
+        UpgradeStage::New if record.ran_this_release => {
+            format!("Found {unit}, which has this release in its own unit, and is {state}.")
+        }
         UpgradeStage::New => format!("Found the legacy node {unit}, which is {state}."),
         UpgradeStage::Unfinished => format!("Found an unfinished upgrade or rollback of {unit}."),
         UpgradeStage::Disturbed => format!(
@@ -298,6 +317,8 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
         }
     }
     remove_former_drop_ins(plan, facts);
+    let note = unit_note::file(legacy);
+    plan.add_all(files.has(&note).then(|| FileStep::remove(note)));
     // An unfinished rollback has set the operator's drop-ins for the service aside.
     for aside in files.in_dir(&drop_ins::dir_of(&service)) {
         if let Some(former) = aside
@@ -371,9 +392,10 @@ fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
         .iter()
         .map(|(name, value)| drop_ins::variable_line(name, value));
     plan.add(FileStep::write(file, lines.collect(), &purpose));
+    plan.add_all(facts.note.as_ref().map(own_unit::write_note));
     plan.add(FileStep::write(
         facts.record.new_drop_in(),
-        drop_ins::kept_unit(unit, &kept.lines),
+        facts.drop_in.clone(),
         &format!("Have {unit} read that file, and run {NODE_PROGRAM}"),
     ));
     plan.add(FileStep::remove_guard(unit));
@@ -382,11 +404,14 @@ fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
 /// Removes what a rollback, or the package, has added to the legacy unit.
 fn remove_former_drop_ins(plan: &mut Plan, facts: &UpgradeFacts) {
     let unit = &facts.record.legacy.unit;
-    for path in [
+    let of_rollback = [
         drop_ins::on_sqlite_file(unit),
         drop_ins::on_sqlite_variables_file(unit),
-        drop_ins::prepared_unit_file(unit),
-    ] {
+    ];
+    for path in of_rollback
+        .into_iter()
+        .chain(drop_ins::all_of_own_unit(unit))
+    {
         if facts.files.has(&path) {
             plan.add(FileStep::remove(path));
         }
@@ -401,7 +426,7 @@ fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, host: &HostFacts) {
     }
     // The wrapper of a kept unit needs the path of the legacy program.
     if facts.record.keeps_unit()
-        || host.kept_units().next().is_some()
+        || host.kept_units().any(|(unit, _)| *unit != legacy.unit)
         || host
             .legacy_nodes()
             .any(|node| node.unit.name != legacy.unit)

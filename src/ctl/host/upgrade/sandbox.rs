@@ -115,7 +115,7 @@ impl ServiceUnit {
 
 /// What the node must be able to do in its sandbox. The data still has its former owner during the trial.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SandboxNeeds {
+pub(in crate::ctl::host) struct SandboxNeeds {
     data_dir: PathBuf,
     /// Its device and inode, outside the sandbox.
     data_dir_id: Option<(u64, u64)>,
@@ -144,7 +144,7 @@ impl SandboxNeeds {
     }
 
     /// Runs in the sandbox.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         let dir = self.data_dir.display();
         if id_of(&self.data_dir) != self.data_dir_id {
             return Err(format!("it would not see the data in {dir}"));

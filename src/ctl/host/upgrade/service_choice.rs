@@ -1,36 +1,78 @@
 //! Chooses the packaged service that replaces a legacy node.
 
+use std::path::Path;
+
+use crate::config::legacy_unit::drop_in_of;
+use crate::config::unit_note::UnitNote;
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::{PackagedService, is_packaged_unit};
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
+use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::detect::summary::DataSummary;
 
-/// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
-pub(super) fn choose(node: &FoundNode, facts: &HostFacts) -> Result<PackagedService, CtlError> {
-    let unit = &node.unit.name;
-    let records = facts.records.iter().filter(|it| it.legacy.unit != *unit);
+/// The packaged service that the node moves to. `unit` is the legacy one, with its data in `data_dir`.
+pub(super) fn choose(
+    unit: &str,
+    data_dir: &Path,
+    facts: &HostFacts,
+) -> Result<PackagedService, CtlError> {
+    let taken = taken_units(unit, data_dir, facts);
+    let service = stood_in_for(unit, data_dir, facts);
+    let successor = UnitFacts::of(&service.unit())?;
+    if successor.name == unit {
+        return Ok(service);
+    }
+    if successor.is_masked() && taken.is_empty() {
+        return Err(Refusal::Masked(successor.name).into());
+    }
+    let is_shadowed =
+        service.instance.is_none() && !successor.file.as_deref().is_some_and(is_packaged_unit);
+    if is_shadowed || taken.contains(&successor.name) {
+        return Ok(free_instance(unit, &taken));
+    }
+    Ok(service)
+}
+
+/// The packaged service whose tokens the node has in its own unit, and keeps from then on. The only node of a
+/// machine gets `aspen-node.service`, which the manual names and `aspenctl` asks by default.
+pub(super) fn stood_in_for(unit: &str, data_dir: &Path, facts: &HostFacts) -> PackagedService {
+    let taken = taken_units(unit, data_dir, facts);
+    match facts.note(unit) {
+        Some(note) if durable::exists(&drop_in_of(unit)) => service_of(note),
+        _ if taken.is_empty() || unit == PackagedService::default().unit() => {
+            PackagedService::default()
+        }
+        _ => free_instance(unit, &taken),
+    }
+}
+
+fn service_of(note: &UnitNote) -> PackagedService {
+    PackagedService::with_config(Some(&note.service_config))
+}
+
+/// The units that other nodes have, or stand in for.
+fn taken_units(unit: &str, data_dir: &Path, facts: &HostFacts) -> Vec<String> {
+    let records = facts.records.iter().filter(|it| it.legacy.unit != unit);
     let mut taken: Vec<_> = records.map(UpgradeRecord::new_unit).collect();
-    for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
-        let has_own_data = other.has_run && other.data_dir != node.data_dir;
+    for other in facts.nodes.iter().filter(|it| it.unit.name != unit) {
+        let has_own_data = other.has_run && other.data_dir != data_dir;
         if (has_own_data || other.process.is_some()) && !is_unused_default_node(other) {
             taken.push(other.unit.name.clone());
+            let note = facts
+                .note(&other.unit.name)
+                .filter(|_| other.is_in_own_unit());
+            taken.extend(note.map(|note| service_of(note).unit()));
         }
     }
+    taken
+}
+
+fn free_instance(unit: &str, taken: &[String]) -> PackagedService {
     let default = PackagedService::default();
-    let default_unit = UnitFacts::of(&default.unit())?;
-    if *unit == default.unit() {
-        return Ok(default);
-    }
-    if taken.is_empty() && default_unit.is_masked() {
-        return Err(Refusal::Masked(default.unit()).into());
-    }
-    if taken.is_empty() && default_unit.file.as_deref().is_some_and(is_packaged_unit) {
-        return Ok(default);
-    }
     let name = instance_name(unit);
     let mut service = PackagedService {
         instance: Some(name.clone()),
@@ -41,7 +83,7 @@ pub(super) fn choose(node: &FoundNode, facts: &HostFacts) -> Result<PackagedServ
         }
         service.instance = Some(format!("{name}-{number}"));
     }
-    Ok(service)
+    service
 }
 
 /// Whether it is the packaged `aspen-node.service`, which was started as the installation suggests, and

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::User;
 
 use super::directives;
+use crate::config::legacy_unit::SERVICE_VARIABLE;
 use crate::config::translate::Translation;
 use crate::config::values::Backend;
 use crate::ctl::host::facts::hooks;
@@ -125,7 +126,7 @@ pub(super) fn tmpfiles_warnings(data_dir: &Path) -> Vec<String> {
 }
 
 /// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
-pub(super) fn other_use_of(dir: &Path) -> Option<String> {
+pub(in crate::ctl::host) fn other_use_of(dir: &Path) -> Option<String> {
     const STICKY: u32 = 0o1000;
     const SYSTEM_DIRS: [&str; 9] = [
         "/",
@@ -218,7 +219,9 @@ pub(super) fn sort_directives(
     // The command line is translated, and with it what these hold.
     let command = settings.last("ExecStart").map_or("", |it| &it.value);
     variables.retain(|name| {
-        !command.contains(&format!("${name}")) && !command.contains(&format!("${{{name}}}"))
+        *name != SERVICE_VARIABLE
+            && !command.contains(&format!("${name}"))
+            && !command.contains(&format!("${{{name}}}"))
     });
     if !variables.is_empty() {
         lines.push(format!("variables: {}", variables.join(", ")));

@@ -8,6 +8,7 @@ use crate::config::values::Backend;
 use crate::config::{rewrite, translate};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::drop_ins;
 use crate::ctl::host::upgrade_record::UpgradeRecord;
 use crate::ctl::host::{read_text, service};
 use crate::fs::durable;
@@ -25,7 +26,8 @@ pub(super) enum UpgradeStage {
 /// Whether something has undone a part of a complete upgrade.
 pub(super) fn is_disturbed(record: &UpgradeRecord, facts: &HostFacts) -> bool {
     if record.keeps_unit() {
-        return !durable::exists(&record.new_drop_in());
+        let files = drop_ins::own_unit_files(&record.legacy.unit);
+        return !files.iter().any(|file| durable::exists(file));
     }
     let config = record.service.config_file();
     // An operator may go on using the former file, as long as it works.

@@ -124,6 +124,9 @@ fn load_with_sqlite(
     let unit = &node.unit.name;
     let refuse = |error: ConfigError| Refusal::settings(unit, &error);
     let mut launch = node.launch();
+    if node.is_in_own_unit() {
+        launch = node.next_launch();
+    }
     let (loaded, _) = launch.load(None).map_err(refuse)?;
     choose_sqlite(&mut launch);
     let mut change = None;

@@ -11,7 +11,7 @@ use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
 use crate::config::cluster_record::ClusterRecord;
 use crate::config::known_members::KnownMembers;
 use crate::config::rewrite::{recorded_backup, records_migration};
-use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::config::{DEFAULT_FILE, LoadedConfig, legacy_unit};
 use crate::fs::durable::{self, has_node_data};
 use crate::fs::lock;
 use crate::fs::names::DataDir;
@@ -139,7 +139,10 @@ fn drop_in(unit: &str, file: &str) -> PathBuf {
 }
 
 fn is_kept(unit: &str) -> bool {
-    durable::exists(&drop_in(unit, KEPT_UNIT_DROP_IN))
+    let names = [legacy_unit::DROP_IN, KEPT_UNIT_DROP_IN];
+    names
+        .iter()
+        .any(|name| durable::exists(&drop_in(unit, name)))
 }
 
 fn has_packaged_name(unit: &str) -> bool {
@@ -148,7 +151,7 @@ fn has_packaged_name(unit: &str) -> bool {
 
 /// Whether `unit` comes from the package. The name alone does not tell, because the operator's own unit
 /// may have the name of a packaged one.
-fn is_packaged(unit: &str) -> bool {
+pub(crate) fn is_packaged(unit: &str) -> bool {
     let template = unit.split_inclusive('@').next().unwrap_or(unit);
     let has_local_file = |name| durable::exists(format!("{LOCAL_UNITS}/{name}.service").as_ref());
     has_packaged_name(unit) && !is_kept(unit) && !has_local_file(unit) && !has_local_file(template)

@@ -1,7 +1,7 @@
-//! `aspenctl upgrade --keep-unit`: the record of a node that stays in its own unit.
+//! A node that stays in its own unit. The package sets such a unit up if it has replaced the program, and
+//! `aspenctl upgrade --keep-unit` does for any program. The command also chooses SQLite.
 //!
-//! - `program` finds the lines that have the unit run this release.
-//! - `variables` has this release read the legacy settings as the legacy release did.
+//! `program` finds the lines that have the unit run this release.
 //!
 //! The unit stays the operator's, which has these consequences:
 //!
@@ -19,53 +19,59 @@
 //!   still selects this release and SQLite.
 
 mod program;
-mod variables;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use self::program::Program;
-pub(super) use self::program::readiness_lines;
 use super::config::{ConfigOrigin, ServiceConfig};
 use super::legacy_node::{self, NodeToUpgrade};
-use super::{directives, set_up};
+use super::{directives, service_choice, set_up, to_sqlite};
 use crate::config::launch::Launch;
+use crate::config::legacy_unit::{self, NO_DATA};
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::config::translate::Translation;
+use crate::config::unit_note::UnitNote;
+use crate::config::{ConfigError, LoadedConfig, without_conflicts};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::cluster::dialled;
 use crate::ctl::host::facts::hooks;
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins;
-use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::service::drop_ins::{self, quoted, settings_of_operator};
+use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::systemd::unit_file::UnitSettings;
 use crate::ctl::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
-use crate::fs::{names, shell_quote};
+use crate::fs::{durable, names, shell_quote};
 
 const NO_FILE: &str = "/dev/null";
-const BACKEND_FLAG: &str = "--storage-backend";
+const INSECURE: &str = "ASPEN_HTTP__INSECURE";
 
 pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, CtlError> {
     set_up::require_ordinary(node)?;
+    let unit = &node.unit.name;
     let (translation, mut warnings) = legacy_node::translate(node)?;
     let mut record = legacy_node::first_record(node, &translation)?;
-    let settings = own_settings(node);
+    let settings = settings_of_operator(&node.unit);
     if let Some(reason) = problem_of_unit(node, &record, &settings) {
-        return Err(Refusal::cannot_keep(&node.unit.name, &reason).into());
+        return Err(Refusal::cannot_keep(unit, &reason).into());
     }
     let program = Program::of(node, &settings)?;
-    let kept = KeptUnit {
-        variables: variables::choose(&program.launch, &record)?,
-        lines: program.lines(&node.unit.name, &settings, &mut warnings)?,
-        files_with_flag: files_with_flag(node, host)?,
+    let lines = match own_unit::own_lines(unit) {
+        Some(lines) if !node.is_legacy => lines,
+        _ => [
+            variable_lines(node),
+            program.lines(node, &settings, &mut warnings)?,
+        ]
+        .concat(),
     };
-    if kept.variables.contains_key(variables::INSECURE) {
+    let mut kept = on_sqlite(lines);
+    kept.variables
+        .extend(to_stay_same_node(node, host, &record)?);
+    if !record.listen.ip().to_canonical().is_loopback() {
         warnings.push(format!(
-            "Other machines can get and set keys at {} without TLS, as they could with the legacy node. If \
-             you go on, you accept that: {} is set.",
-            record.listen,
-            variables::INSECURE
+            "Other machines can get and set keys at {} without TLS, as they could with the legacy node.",
+            record.listen
         ));
     }
     if hooks::words(&settings, "Exec")
@@ -76,34 +82,111 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
     }
     warnings.push(how_to_operate(node, &record));
     keep(&mut record, kept, program, &translation)?;
-    Ok(NodeToUpgrade::new(node, record, translation, warnings))
+    NodeToUpgrade::new(node, record, translation, warnings)
 }
 
-/// The record that an upgrade would have left of a unit which the package has prepared instead. If its
-/// rollback fails, the undo gives it the drop-in of a kept unit, with the same lines.
+/// The record that `--keep-unit` would have left of a unit which the package has set up instead.
 pub(in crate::ctl::host) fn record_of_prepared(
     node: &FoundNode,
 ) -> Result<UpgradeRecord, CtlError> {
     let (translation, _) = legacy_node::translate(node)?;
     let mut record = legacy_node::first_record(node, &translation)?;
-    let drop_in = UnitSettings::read([&drop_ins::prepared_unit_file(&node.unit.name)]);
-    // Both drop-ins have the check of the program.
-    let lines = drop_in.0.iter().filter(|it| it.name != "ExecStartPre");
-    let kept = KeptUnit {
-        lines: lines.map(ToString::to_string).collect(),
-        variables: variables::for_sqlite(),
-        files_with_flag: Vec::new(),
-    };
-    let program = Program::of(node, &own_settings(node))?;
+    let kept = on_sqlite(own_unit::own_lines(&node.unit.name).unwrap_or_default());
+    let program = Program::of(node, &settings_of_operator(&node.unit))?;
     keep(&mut record, kept, program, &translation)?;
     record.is_complete = true;
     Ok(record)
 }
 
-fn own_settings(node: &FoundNode) -> UnitSettings {
-    let files = node.unit.files();
-    UnitSettings::read(files.filter(|file| !drop_ins::is_generated(file)))
-        .located_at(node.unit.file.as_ref())
+/// The lines of the drop-in for a unit whose program the package has replaced.
+pub(in crate::ctl::host) fn lines_of_replaced(node: &FoundNode) -> Vec<String> {
+    [variable_lines(node), program::readiness_lines(node)].concat()
+}
+
+pub(in crate::ctl::host) fn note_of(unit: &str, data_dir: &Path, host: &HostFacts) -> UnitNote {
+    UnitNote {
+        unit: unit.to_owned(),
+        data_dir: data_dir.to_owned(),
+        service_config: service_choice::stood_in_for(unit, data_dir, host).config_file(),
+    }
+}
+
+/// The variables with which this release reads the legacy settings, and lets in those whom the legacy node
+/// lets in. None if only this release's rules lead to data, as in a unit that needs the default configuration.
+fn variables(node: &FoundNode) -> BTreeMap<String, String> {
+    let mut found_in = NO_DATA.to_owned();
+    if node.has_run {
+        found_in = node.data_dir.display().to_string();
+        found_in.retain(|character| !character.is_control());
+    } else if let Ok((loaded, _)) = node.launch().load(None)
+        && loaded.service_config.is_none()
+        && durable::has_node_data(&loaded.settings.node.data_dir)
+    {
+        return BTreeMap::new();
+    }
+    let mut variables = BTreeMap::from([(legacy_unit::VARIABLE.to_owned(), found_in)]);
+    let listen = legacy_node::translate(node).map(|(translation, _)| translation.listen);
+    if node.has_run && listen.is_ok_and(|it| !it.ip().to_canonical().is_loopback()) {
+        variables.insert(INSECURE.to_owned(), "true".to_owned());
+    }
+    variables
+}
+
+fn variable_lines(node: &FoundNode) -> Vec<String> {
+    let line = |(name, value)| format!("Environment={}", quoted(&format!("{name}={value}")));
+    variables(node).into_iter().map(line).collect()
+}
+
+/// A wrapper may set the short name of the backend again, and the long one overrides it.
+fn on_sqlite(lines: Vec<String>) -> KeptUnit {
+    let names = ["ASPEN_STORAGE_BACKEND", "ASPEN_CLUSTER__STORAGE_BACKEND"];
+    KeptUnit {
+        lines,
+        variables: names.map(|name| (name.into(), "sqlite".into())).into(),
+        files_with_flag: Vec::new(),
+    }
+}
+
+/// The settings that the node would have in its own unit, on SQLite.
+pub(super) fn load_on_sqlite(
+    node: &FoundNode,
+    host: &HostFacts,
+) -> Result<LoadedConfig, ConfigError> {
+    let mut launch = node.next_launch();
+    if !node.is_in_own_unit() {
+        launch = node.launch();
+        launch.variables.extend(variables(node));
+        let config = note_of(&node.unit.name, &node.data_dir, host).service_config;
+        let name = legacy_unit::SERVICE_VARIABLE.to_owned();
+        launch.variables.insert(name, config.display().to_string());
+    }
+    to_sqlite::choose_sqlite(&mut launch);
+    launch.variables.extend(on_sqlite(Vec::new()).variables);
+    without_conflicts(launch.load(None)?)
+}
+
+/// The variables that keep the ID, the directory and the address of a node whose settings have been
+/// changed since it has read them.
+fn to_stay_same_node(
+    node: &FoundNode,
+    host: &HostFacts,
+    record: &UpgradeRecord,
+) -> Result<Vec<(String, String)>, Refusal> {
+    let loaded =
+        load_on_sqlite(node, host).map_err(|it| Refusal::settings(&node.unit.name, &it))?;
+    let settings = &loaded.settings;
+    let mut variables = Vec::new();
+    if settings.node.id != record.node_id {
+        variables.push(("ASPEN_NODE__ID".into(), record.node_id.to_string()));
+    }
+    if !durable::is_same_dir(&settings.node.data_dir, &record.data_dir) {
+        let dir = record.data_dir.display().to_string();
+        variables.push(("ASPEN_NODE__DATA_DIR".into(), dir));
+    }
+    if settings.http.listen != record.listen {
+        variables.push(("ASPEN_HTTP__LISTEN".into(), record.listen.to_string()));
+    }
+    Ok(variables)
 }
 
 fn keep(
@@ -117,6 +200,8 @@ fn keep(
         NewSetting::path("node.data_dir", &record.data_dir),
         NewSetting::text("http.listen", &record.listen.to_string()),
     ];
+    let is_open = !record.listen.ip().to_canonical().is_loopback();
+    expected.push(NewSetting::boolean("http.insecure", is_open));
     expected.extend_from_slice(&translation.others);
     record.config = with_settings("", &expected)?;
     record.legacy.program = program.path;
@@ -166,30 +251,6 @@ fn problem_of_unit(
     ))
 }
 
-/// The legacy program ignored this flag, but this release ranks it above all variables.
-fn files_with_flag(node: &FoundNode, host: &HostFacts) -> Result<Vec<PathBuf>, Refusal> {
-    let mut files = node.files_that_choose_redb();
-    files.retain(|file| read_text(file).is_some_and(|text| text.contains(BACKEND_FLAG)));
-    for other in host
-        .legacy_nodes()
-        .filter(|other| other.unit.name != node.unit.name)
-    {
-        if let Some(file) = other
-            .setting_files()
-            .iter()
-            .find(|file| files.contains(file))
-        {
-            let reason = format!(
-                "{} has {BACKEND_FLAG}, and {} uses that file too. Remove the flag",
-                file.display(),
-                other.unit.name
-            );
-            return Err(Refusal::cannot_keep(&node.unit.name, &reason));
-        }
-    }
-    Ok(files)
-}
-
 /// What the node does without, and the options that other commands need for it.
 fn how_to_operate(node: &FoundNode, record: &UpgradeRecord) -> String {
     let unit = shell_quote::word(&node.unit.name);
@@ -202,15 +263,10 @@ fn how_to_operate(node: &FoundNode, record: &UpgradeRecord) -> String {
     if has_own_network {
         aspenctl = format!("nsenter -n -t $(systemctl show -P MainPID {unit}) {aspenctl}");
     }
-    let backups = if UnitFacts::of("aspen-backup.timer").is_ok_and(|timer| timer.is_enabled) {
-        "The nightly backup covers this node."
-    } else {
-        "There is no nightly backup until you enable aspen-backup.timer."
-    };
     format!(
         "In its own unit, the node does without the packaged sandbox, watchdog and log file, and you restart it \
-         yourself after a package upgrade. {backups} Other commands need these options:\n    \
-         {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit}; {}; systemctl start {unit}",
+         yourself after a package upgrade. Other commands need these options:\n    \
+         {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit} && {} && systemctl start {unit}",
         shell_quote::repair(&record.data_dir)
     )
 }
@@ -218,15 +274,19 @@ fn how_to_operate(node: &FoundNode, record: &UpgradeRecord) -> String {
 /// The settings that the checks expect of the node. Its own files may exist only while its unit runs.
 pub(super) fn expected_config(
     record: &mut UpgradeRecord,
+    note: &UnitNote,
     is_live: bool,
 ) -> Result<ServiceConfig, CtlError> {
     let mut launch = Launch::default();
+    let config = note.service_config.display().to_string();
+    let name = legacy_unit::SERVICE_VARIABLE.to_owned();
+    launch.variables.insert(name, config);
     if let Some(kept) = &mut record.kept_unit {
         if is_live {
             kept.variables
                 .insert("ASPEN_MIGRATION__MODE".into(), "live".into());
         }
-        launch.variables.clone_from(&kept.variables);
+        launch.variables.extend(kept.variables.clone());
     }
     Ok(ServiceConfig {
         loaded: launch.load(Some((Path::new(NO_FILE), &record.config)))?.0,

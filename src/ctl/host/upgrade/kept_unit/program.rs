@@ -6,15 +6,13 @@
 
 use std::path::{Path, PathBuf};
 
-use super::variables;
 use crate::config::launch::Launch;
-use crate::config::legacy_unit;
 use crate::ctl::host::facts::nodes::FoundNode;
 use crate::ctl::host::facts::{hooks, programs, wrapper};
 use crate::ctl::host::refusal::Refusal;
 use crate::ctl::host::service::NODE_PROGRAM;
 use crate::ctl::host::service::backend_choice::text_with_sqlite;
-use crate::ctl::host::service::drop_ins::quoted;
+use crate::ctl::host::service::drop_ins::{quoted, settings_of_operator};
 use crate::ctl::host::systemd::trial;
 use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
 use crate::fs::durable;
@@ -24,12 +22,8 @@ const FAMILIES: &str = "RestrictAddressFamilies";
 /// The legacy program, and how its unit starts it.
 pub(super) struct Program {
     pub(super) path: PathBuf,
-    /// What the new program gets in its place.
-    pub(super) launch: Launch,
     /// The unit's command with the new program. `None` if there is a wrapper.
     command: Option<String>,
-    /// The variables that the legacy release skipped, and that this one would refuse.
-    unknown_variables: Vec<String>,
 }
 
 impl Program {
@@ -46,32 +40,12 @@ impl Program {
         let first_word = node.command.arguments.first();
         let is_direct = first_word.is_some_and(|word| path.ends_with(Path::new(word)))
             && !prefixes.contains('@');
-        let mut launch = if is_direct {
-            node.command.clone()
-        } else {
-            node.launch()
-        };
-        let mut unknown_variables = variables::unknown(&launch);
-        let mut command = None;
-        if is_direct {
-            // Unlike `UnsetEnvironment=`, this leaves them to the hooks and to the command line.
-            let mut unset =
-                String::from_iter(unknown_variables.iter().map(|name| format!("-u {name} ")));
-            if !unset.is_empty() {
-                unset.insert_str(0, "/usr/bin/env ");
-            }
-            command = Some(text_with_sqlite(format!(
-                "{prefixes}{unset}{NODE_PROGRAM} {arguments}"
-            )));
-        } else {
-            let used = hooks::words(settings, "Exec");
-            unknown_variables.retain(|name| !used.contains(name));
-            let backend = |launch: &Launch| launch.variables.get("ASPEN_STORAGE_BACKEND").cloned();
-            if backend(&launch) != backend(&node.wrapped.launch) {
-                return refuse(
-                    "a rollback could not tell where its wrapper chooses the backend. Set ASPEN_STORAGE_BACKEND in the unit instead",
-                );
-            }
+        let backend = |launch: &Launch| launch.variables.get("ASPEN_STORAGE_BACKEND").cloned();
+        if !is_direct && node.is_legacy && backend(&node.launch()) != backend(&node.wrapped.launch)
+        {
+            return refuse(
+                "a rollback could not tell where its wrapper chooses the backend. Set ASPEN_STORAGE_BACKEND in the unit instead",
+            );
         }
         // A rollback mounts a legacy program that the package has overwritten.
         let needs_mount = !is_direct || programs::is_packaged_node(&path);
@@ -81,70 +55,53 @@ impl Program {
                  Use a mount unit, or start the program directly",
             );
         }
-        launch
-            .variables
-            .retain(|name, _| !unknown_variables.contains(name));
-        // The upgrade removes the drop-in that sets it.
-        launch.variables.remove(legacy_unit::VARIABLE);
+        let command = text_with_sqlite(format!("{prefixes}{NODE_PROGRAM} {arguments}"));
         Ok(Self {
             path,
-            launch,
-            command,
-            unknown_variables,
+            command: is_direct.then_some(command),
         })
     }
 
     /// The lines of the drop-in. Fails unless the new program runs in the unit's sandbox.
     pub(super) fn lines(
         &self,
-        unit: &str,
+        node: &FoundNode,
         settings: &UnitSettings,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<String>, Refusal> {
+        let unit = &node.unit.name;
+        let is_replaced = programs::is_packaged_node(&self.path);
         let mut lines = Vec::new();
         let mut program = NODE_PROGRAM.to_owned();
-        if self.command.is_none() {
+        if self.command.is_none() && !is_replaced {
             program = quoted(&self.path.to_string_lossy());
             lines.push(format!("BindReadOnlyPaths={NODE_PROGRAM}:{program}"));
-            lines.extend(
-                self.unknown_variables
-                    .iter()
-                    .map(|name| format!("UnsetEnvironment={name}")),
-            );
         }
-        let version = [
-            "WorkingDirectory=/".to_owned(),
-            format!("ExecStart={program} --version"),
-        ];
-        trial::run_in_sandbox(unit, settings, &[&lines[..], &version].concat()).map_err(
-            |reason| {
-                Refusal::cannot_keep(
-                    unit,
-                    &format!("{NODE_PROGRAM} does not run in its sandbox: {reason}"),
-                )
-            },
-        )?;
-        if let Some(command) = &self.command {
-            lines.push(
-                "# This replaces the unit's own command, so change any flag in both places."
-                    .to_owned(),
-            );
-            lines.extend(["ExecStart=".to_owned(), format!("ExecStart={command}")]);
+        let version = format!("WorkingDirectory=/\nExecStart={program} --version");
+        if let Err(reason) =
+            trial::run_in_sandbox(unit, settings, &[&lines[..], &[version]].concat())
+        {
+            let reason = format!("{NODE_PROGRAM} does not run in its sandbox: {reason}");
+            return Err(Refusal::cannot_keep(unit, &reason));
         }
-        if self.command.is_some() && trial::can_report_readiness(unit, settings) {
-            lines.extend(notify_lines(settings, "main"));
-        } else {
+        if let Some(command) = self.command.as_ref().filter(|_| !is_replaced) {
+            lines.push(format!(
+                "# This replaces the unit's own command, so change any flag in both places.\nExecStart=\nExecStart={command}"
+            ));
+        }
+        let readiness = readiness_lines(node);
+        if readiness.is_empty() {
             warnings.push(format!(
                 "systemctl start {unit} will not wait until the node is ready."
             ));
         }
-        Ok(lines)
+        Ok([lines, readiness].concat())
     }
 }
 
 /// The lines with which `systemctl start` waits until the node serves, if the node can tell systemd so.
-pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<String> {
-    let mut settings = node.unit.settings();
+pub(super) fn readiness_lines(node: &FoundNode) -> Vec<String> {
+    let mut settings = settings_of_operator(&node.unit);
     let launch = node.launch();
     // A wrapper that drops this variable also drops the one with the address for notifications.
     let has_variables = launch.variables.contains_key("INVOCATION_ID");
@@ -159,7 +116,15 @@ pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<St
     if !(has_variables && is_understood && is_simple) {
         return Vec::new();
     }
-    let mut lines = notify_lines(&settings, "all");
+    let mut lines = vec!["Type=notify".to_owned(), "NotifyAccess=all".to_owned()];
+    // The node ends its own start if that hangs, but only the unit's limit ends a hook. A migration
+    // extends that limit.
+    if hooks::AT_START
+        .iter()
+        .all(|hook| settings.last(hook).is_none())
+    {
+        lines.push("TimeoutStartSec=infinity".to_owned());
+    }
     // The legacy program needed no local socket, so its unit may forbid them.
     if settings
         .last(FAMILIES)
@@ -171,19 +136,6 @@ pub(in crate::ctl::host::upgrade) fn readiness_lines(node: &FoundNode) -> Vec<St
     }
     if !trial::can_report_readiness(&node.unit.name, &settings) {
         lines.clear();
-    }
-    lines
-}
-
-fn notify_lines(settings: &UnitSettings, access: &str) -> Vec<String> {
-    let mut lines = vec!["Type=notify".to_owned(), format!("NotifyAccess={access}")];
-    // The node ends its own start if that hangs, but only the unit's limit ends a hook. A migration
-    // extends that limit.
-    if hooks::AT_START
-        .iter()
-        .all(|hook| settings.last(hook).is_none())
-    {
-        lines.push("TimeoutStartSec=infinity".to_owned());
     }
     lines
 }

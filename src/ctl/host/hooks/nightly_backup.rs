@@ -13,14 +13,14 @@ use nix::unistd::{Gid, chdir, chroot, setfsgid, setfsuid, setgroups};
 use procfs::process::Process;
 use rustls::pki_types::CertificateDer;
 
-use super::cluster::certificates::pem;
-use super::facts::processes::NodeProcess;
-use super::read_text;
-use super::service::{PackagedService, SERVICE_USER, drop_ins, environment};
-use super::systemd::{UnitFacts, systemctl};
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
+use crate::ctl::host::cluster::certificates::pem;
+use crate::ctl::host::facts::processes::NodeProcess;
+use crate::ctl::host::read_text;
+use crate::ctl::host::service::{PackagedService, SERVICE_USER, drop_ins, environment};
+use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::output;
 use crate::fs::durable::{self, system_files, system_files::FileOwner};
 use crate::net::certificate;
@@ -92,9 +92,8 @@ impl RunningNode {
             let Some(name) = &process.unit else { continue };
             let unit = UnitFacts::of(name)?;
             if unit.is_up() && process.is_purpose_of(unit.main_pid) {
-                let is_kept = unit.drop_ins.contains(&drop_ins::kept_unit_file(name));
                 let instance = match PackagedService::named(name) {
-                    Some(service) if !is_kept => service.instance,
+                    Some(service) if !drop_ins::is_own_unit(&unit) => service.instance,
                     _ => None,
                 };
                 nodes.push(Self {

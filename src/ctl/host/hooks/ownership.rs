@@ -10,15 +10,15 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{Uid, User, setfsuid};
+use nix::unistd::{Uid, setfsuid};
 
-use super::set_up::other_use_of;
 use crate::config::launch::Launch;
 use crate::config::{CREDENTIAL_STORES, DEFAULT_FILE, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::service::{PackagedService, drop_ins};
 use crate::ctl::host::steps::data::is_of_node;
 use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::upgrade::set_up::other_use_of;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, lock, privacy};
@@ -29,12 +29,8 @@ const MAX_VARIABLES_BYTES: u64 = 1 << 20;
 /// What cannot be read is skipped: the node's own start explains that better.
 pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
     let unit = UnitFacts::of(unit)?;
-    let Ok(Some(user)) = User::from_name(&unit.user) else {
+    let Some(owner) = unit.owner() else {
         return Ok(());
-    };
-    let owner = FileOwner {
-        uid: user.uid.as_raw(),
-        gid: user.gid.as_raw(),
     };
     let launch = launch_of(&unit);
     if let Some(dir) = EnteredDir::enter(durable::parent(Path::new(DEFAULT_FILE)))
@@ -50,7 +46,7 @@ pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
     {
         take_files(owner, |name| name == "node.log")?;
     }
-    let Some(loaded) = load_as(user.uid, &launch) else {
+    let Some(loaded) = load_as(owner.uid.into(), &launch) else {
         return Ok(());
     };
     close_secrets(&unit, &loaded, owner);
@@ -66,6 +62,14 @@ pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
         }
     }
     take_files(owner, is_of_node)
+}
+
+/// For a legacy unit, whose data directory stays as it is.
+pub(super) fn restore_in(data_dir: &Path, owner: FileOwner) -> Result<(), CtlError> {
+    match EnteredDir::enter(data_dir) {
+        Some(dir) if dir.owner.uid == owner.uid && owner.uid != 0 => take_files(owner, is_of_node),
+        _ => Ok(()),
+    }
 }
 
 /// This process has the node's variables and its working directory.
