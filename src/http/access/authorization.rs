@@ -219,13 +219,18 @@ impl Caller {
     pub(crate) async fn until_refused(&self, permission: Permission<'_>) -> ApiError {
         let mut reloads = self.auth.0.subscribe();
         loop {
-            let admitted = self.require(Permission::SomeKeys);
-            if let Err(refusal) = admitted.and_then(|()| self.require(permission)) {
+            if let Err(refusal) = self.require_still(permission) {
                 return refusal;
             }
             // The sender is `self.auth`, so the channel stays open.
             let _ = reloads.changed().await;
         }
+    }
+
+    /// Like [`Self::require`], for a request that was admitted before the last reload.
+    pub(crate) fn require_still(&self, permission: Permission<'_>) -> Result<(), ApiError> {
+        self.require(Permission::SomeKeys)?;
+        self.require(permission)
     }
 
     /// The name of the caller's token, for the log.

@@ -182,6 +182,8 @@ impl Watcher {
             refusal = self.caller.until_refused(Permission::Read(&self.prefix)) => return Err(refusal),
             batch = self.watch.next(give_up(&self.app, wait)) => batch?,
         };
+        // A reload and a write can both come between the two branches above.
+        self.caller.require_still(Permission::Read(&self.prefix))?;
         if batch.changes.is_empty() {
             require_contact(&self.app, &self.node).await?;
         }
