@@ -46,6 +46,9 @@ fn settled_leader(cluster: &Cluster) -> u64 {
     for id in cluster.ids() {
         let read = || get(cluster.address(id), "/api/kv/before?consistency=stale");
         until(read, |response| response.status == 200);
+        // A node whose disk hangs before it has stored the ID cannot follow a leader that has one.
+        let status = || get(cluster.address(id), "/status");
+        until(status, |response| response.json()["cluster_id"].is_string());
     }
     cluster.leader()
 }
