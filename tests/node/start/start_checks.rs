@@ -88,6 +88,20 @@ fn a_directory_belongs_to_the_node_that_first_used_it() {
     }
 }
 
+#[test]
+fn a_single_node_serves_without_its_peer_address_and_says_so() {
+    let (dir, etc) = (scratch(), scratch());
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let config = etc.join("config.toml");
+    std::fs::write(&config, format!("[cluster]\npeer_listen = \"{address}\"\n")).unwrap();
+    let mut node = launch_on(&dir, "sqlite").config(&config).start();
+    node.ready();
+    let log = node.stop().with(0).log;
+    let is_warning = |line: &str| line.contains(&address) && line.contains("tries again");
+    assert!(log.lines().any(is_warning), "{log}");
+}
+
 /// The other nodes refuse the data that they created alone, and name the same remedy.
 #[test]
 fn a_node_that_was_started_before_its_cluster_was_configured_says_so() {
