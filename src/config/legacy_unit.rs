@@ -232,7 +232,7 @@ mod tests {
             ("[security]\ntoken = 'secret'", ""),
             ("[http]\ntoken = 'short'", ""),
             ("", "ASPEN_TOKEN=secret"),
-            ("", "ASPEN_HTTP_ADMIN_TOKEN_FILE=secret"),
+            ("", "ASPEN_ADMIN_TOKEN_FILE=secret"),
             ("", "ASPEN_TLS_CERT=secret"),
         ] {
             let launch = launch(dir.path(), file, variables, "--config kv.toml");

@@ -70,6 +70,7 @@ pub(crate) use self::sources::credentials::{
 use self::sources::fragments::{self, Fragment};
 pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;
+pub(crate) use self::sources::service_file::variables_of_service;
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
 use crate::os::exit::Exit;

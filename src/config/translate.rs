@@ -3,6 +3,7 @@
 //! The sources are read as for a start, but ranked as the legacy release ranked them: a flag over
 //! the file over a variable. That release skipped what it did not know, so this does too.
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -130,8 +131,11 @@ fn value_of<T: serde::de::DeserializeOwned>(given: &[Fragment], key: &str) -> Op
 
 /// The part of the packaged service's configuration `file` that is also for the node in a legacy unit, as a
 /// file of its own with all tokens in it. `None` if there is no such part.
-pub(crate) fn http_table_of(file: &Path) -> Result<Option<String>, ConfigError> {
-    let source = ConfigSource::http_of_service(file, ReadBy::Node)?;
+pub(crate) fn http_table_of(
+    file: &Path,
+    variables: &[(OsString, OsString)],
+) -> Result<Option<String>, ConfigError> {
+    let source = ConfigSource::http_of_service(file, variables, ReadBy::Node)?;
     if !source.problems.is_empty() {
         return Err(ConfigError::Invalid(source.problems));
     }

@@ -213,7 +213,7 @@ fn config_file(config: &LoadedConfig) -> Option<PathBuf> {
     config.regular_file().map(absolute)
 }
 
-fn file_name(data_dir: &Path) -> String {
+pub(crate) fn file_name(data_dir: &Path) -> String {
     let hash = xxhash_rust::xxh3::xxh3_64(data_dir.as_os_str().as_encoded_bytes());
     format!("{PREFIX}{hash:016x}")
 }

@@ -11,4 +11,4 @@ pub(crate) mod foreign_variables;
 pub(crate) mod fragments;
 pub(crate) mod legacy;
 pub(crate) mod secret_files;
-mod service_file;
+pub(crate) mod service_file;

@@ -101,8 +101,8 @@ pub(in crate::ctl) enum Refusal {
     #[error("--keep-unit does not work for {unit}: {reason}. See {MANUAL_STEPS}")]
     CannotKeepUnit { unit: String, reason: String },
     #[error(
-        "{unit} has stayed in its own unit, and this command manages only the packaged service. For a \
-         repair, stop the node and run {}. To move the node into the packaged service, run: \
+        "{unit} has stayed in its own unit, and this command manages only the packaged service. If its \
+         data is corrupt, stop the node and run {}. To move the node into the packaged service, run: \
          aspenctl upgrade --unit {}",
         crate::fs::shell_quote::repair(data_dir),
         crate::fs::shell_quote::word(unit)

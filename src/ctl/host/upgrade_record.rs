@@ -307,6 +307,7 @@ impl UpgradeRecord {
             Path::new(LOCAL_UNITS).join(&legacy.unit),
             NODE_PROGRAM.into(),
             legacy.program.clone(),
+            self.data_dir.join(crate::fs::names::KEYS_CLOSED),
         ];
         files.extend(legacy.unit_file.clone());
         files.extend(legacy.config_file.clone());

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::config::legacy_unit::{NO_DATA, PENDING_FILE, VARIABLE, service_config_in};
+use crate::config::legacy_unit::{NO_DATA, PENDING_FILE, VARIABLE, drop_in_of, service_config_in};
 use crate::config::unit_note::{self, UnitNote};
 use crate::config::values::Backend;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
@@ -68,14 +68,26 @@ pub(in crate::service) fn refuse_unprepared_unit() -> Result<(), NodeError> {
 /// Fails if a packaged service would begin with an empty store, in place of a legacy unit's node.
 pub(in crate::service) fn refuse_empty_stand_in(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let dir = DataDir::new(&loaded.settings.node.data_dir).absolute();
-    if !own_unit::enclosing_service().is_some_and(is_packaged)
-        || loaded.has_peer_settings()
-        || durable::has_node_data(dir.path())
-        || durable::exists(&dir.start_empty())
+    if !own_unit::enclosing_service().is_some_and(is_packaged) || durable::has_node_data(dir.path())
     {
         return Ok(());
     }
     let config = loaded.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
+    if let Some(note) = UnitNote::standing_in_for(config) {
+        return Err(NodeError::NeedsUpgrade(format!(
+            "there is no data in {}, and the legacy unit {} takes its tokens from this service's configuration. \
+             No file was changed. Run a further node as aspen-node@NAME: see \
+             /usr/share/doc/aspen/docs/operate/several-nodes.md. If that unit is retired, remove {}. To serve \
+             its data here, run: aspenctl upgrade --unit {}",
+            dir.path().display(),
+            note.unit,
+            drop_in_of(&note.unit).display(),
+            shell_quote::word(&note.unit),
+        )));
+    }
+    if loaded.has_peer_settings() || durable::exists(&dir.start_empty()) {
+        return Ok(());
+    }
     let mut notes = UnitNote::read_all().into_iter();
     match notes.find(|note| config == DEFAULT_FILE || config == note.service_config) {
         None => Ok(()),

@@ -5,7 +5,7 @@ use common::seed;
 
 use super::failures::fail_at;
 use super::interruptions::{interrupt, steps_of};
-use super::legacy_node::{LegacyNode, UNITS, refused};
+use super::legacy_node::{self, LegacyNode, UNITS, refused};
 use super::replaced_package::{journal_of, node_with, packaged_node, with_legacy_package};
 use super::verdicts::{follow, status};
 use crate::packages::artifacts::Kind;
@@ -237,4 +237,96 @@ fn a_users_own_unit_does_without_the_packaged_configuration() {
              aspen-node --node-id 1 >/dev/null 2>&1");
     node.wait_for("healthy");
     node.assert_upgraded();
+}
+
+#[test]
+fn a_token_is_in_force_or_the_node_does_not_serve_whatever_is_added_later() {
+    let Some(host) = with_unused_legacy_unit() else {
+        return;
+    };
+    host.ok(NO_UNUSED_UNIT);
+    let mut node = node_with(&host, "kv", ("young", 1), 8080, REDB);
+    upgrade(&host, &mut node);
+    let add = |line: &str| {
+        host.write(
+            &format!("{UNITS}/kv.service.d/override.conf"),
+            format!("[Service]\n{line}\n"),
+        );
+        host.ok("systemctl daemon-reload");
+    };
+    let restart_closed = || {
+        host.ok("systemctl reset-failed kv; systemctl restart kv");
+        assert_eq!(code(&host, "", "/api/kv/later"), "401");
+    };
+    host.ok("cp /etc/aspen/config.toml /root; echo 'storage_backend = redb' >/etc/aspen/config.toml; systemctl restart kv");
+    host.ok("echo 'http.token = unquoted' >/etc/aspen/config.toml");
+    refused(&host, "systemctl restart kv", 1);
+    assert!(!journal_of(&host, "kv").contains("Permission denied"));
+    host.ok("cp /root/config.toml /etc/aspen");
+
+    host.ok("echo ASPEN_HTTP__TOKEN=$(openssl rand -hex 24) >/etc/default/aspen-node; chmod 600 /etc/default/aspen-node");
+    restart_closed();
+    add("TemporaryFileSystem=/etc:ro\nBindReadOnlyPaths=/etc/passwd /etc/group");
+    refused(&host, "systemctl restart kv", 1);
+    host.dpkg("-i /root/this");
+    restart_closed();
+
+    host.ok("echo >/etc/default/aspen-node; openssl rand -hex 24 | systemd-creds encrypt --name http.token - /root/token");
+    add("LoadCredentialEncrypted=http.token:/root/token");
+    restart_closed();
+
+    // In the packaged service, the credential would override this token.
+    add("Environment=ASPEN_HTTP__TOKEN=0123456789abcdef0123456789abcdef");
+    create_tokens(&host);
+    restart_closed();
+    assert!(refused(&host, "aspenctl upgrade --yes", 78).contains("present http.token"));
+}
+
+#[test]
+fn a_packaged_node_does_not_share_its_configuration_with_a_legacy_unit() {
+    let Some(host) = with_unused_legacy_unit() else {
+        return;
+    };
+    host.ok(NO_UNUSED_UNIT);
+    let mut node = node_with(&host, "kv", ("young", 1), 8081, REDB);
+    let printed = host.dpkg("-i /root/this");
+    follow(&host, "kv", &printed);
+    node.write("later");
+    host.ok("touch /var/lib/aspen/start-empty");
+    refused(&host, "systemctl start aspen-node", 1);
+    assert!(journal_of(&host, "aspen-node").contains("aspen-node@NAME"));
+
+    // As if an earlier release had set both up.
+    let drop_in = format!("{UNITS}/kv.service.d/zz-aspenctl-package.conf");
+    host.ok(&format!("rm -r /etc/aspen-legacy; sed -i '/^# Each installation/,$d' {drop_in}; systemctl start aspen-node"));
+    host.dpkg("-i /root/next");
+    create_tokens(&host);
+    host.ok("systemctl restart kv aspen-node");
+    assert_eq!(code(&host, "", "/api/kv/later"), "401");
+    host.ok("curl -sf localhost:8081/api/kv/later; ! aspenctl get later");
+}
+
+#[test]
+fn a_node_returns_to_its_own_unit_from_the_packaged_service_and_leaves_it_again() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let mut node = LegacyNode::new(&host, "kv", legacy_node::USUAL_DIR, "young", "kv");
+    let unit = legacy_node::usual_unit().replace("=aspen\nStateDirectory=aspen", "=kv");
+    host.write(
+        &format!("{UNITS}/kv.service"),
+        unit.replace("--cookie", "--http-addr 0.0.0.0:8080 --cookie"),
+    );
+    host.ok("chown root: /var/lib/aspen; chmod 755 /var/lib/aspen");
+    node.start();
+    host.dpkg("-i /root/this");
+    node.ctl("upgrade");
+    create_tokens(&host);
+    host.ok("systemctl restart aspen-node; rm /etc/credstore/aspen-node.http.token");
+    node.ctl("rollback");
+    node.ctl("upgrade --keep-unit");
+    assert_eq!(code(&host, FROM_AFAR, "/api/kv/none"), "404");
+    node.write("later");
+    node.ctl("upgrade");
+    node.assert_exports_rows("");
 }

@@ -21,12 +21,14 @@ fn readme_leads_from_a_legacy_service_to_a_serving_node_by_two_commands_and_one_
     );
     node.start();
     put_package(&host);
-    let (install, upgrade) = common::manual::block(README, "aspenctl upgrade")
-        .trim()
-        .split_once('\n')
-        .unwrap();
+    let shown = common::manual::block(README, "To finish its upgrade");
+    let install = shown.lines().next().unwrap().trim_start_matches("$ ");
     let installed = host.ok(&format!("cd /root/aspen; {install}"));
-    assert!(installed.contains("aspenctl upgrade"), "{installed}");
+    let upgrade = "aspenctl upgrade";
+    assert!(
+        installed.lines().any(|line| line.trim() == upgrade),
+        "{installed}"
+    );
 
     let before = host.snapshot("/etc/systemd /etc/aspen* /var/lib/aspen /usr/local");
     let plan: Value = serde_json::from_str(&host.ok("aspenctl upgrade --dry-run --json")).unwrap();

@@ -66,10 +66,12 @@ fn has_protective_key(item: &Item) -> bool {
 /// A line that is appended to a file lands in its last table.
 fn misplaced_protection(path: &[&str]) -> String {
     match path {
-        [table, _, ..] if is_table(&[table]) => format!(
-            "unknown key in [{table}], where it protects nothing; expected tokens and TLS in a table \
+        [table, name, ..] if is_table(&[table]) && closest(name, names_in(&[table])).is_none() => {
+            format!(
+                "unknown key in [{table}], where it protects nothing; expected tokens and TLS in a table \
              [http] of their own"
-        ),
+            )
+        }
         _ => misspelt(path),
     }
 }

@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 
 use super::ownership;
 use crate::config::unit_note::{self, UnitNote};
-use crate::config::{ConfigError, without_conflicts};
+use crate::config::{ConfigError, cluster_record, without_conflicts};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::facts::nodes::HostFacts;
 use crate::ctl::host::facts::processes::NodeProcess;
@@ -20,7 +20,7 @@ use crate::ctl::host::service::{NODE_PROGRAM, credentials};
 use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::ctl::output;
-use crate::fs::durable::system_files;
+use crate::fs::durable::{self, system_files};
 
 pub(super) fn prepare_start(unit: &str) -> Result<(), CtlError> {
     let Some(note) = UnitNote::read(unit) else {
@@ -29,7 +29,15 @@ pub(super) fn prepare_start(unit: &str) -> Result<(), CtlError> {
     let unit = UnitFacts::of(unit)?;
     if let Some(owner) = unit.owner_of_node(&note.data_dir) {
         ownership::restore_in(&note.data_dir, owner)?;
-        system_files::create_dir_for(&unit_note::record_dir(&unit.name), owner)?;
+        let dir = unit_note::record_dir(&unit.name);
+        system_files::create_dir_for(&dir, owner)?;
+        // The node may not change a record that a packaged service has left, so that one would become outdated.
+        let name = cluster_record::file_name(&note.data_dir);
+        let left = note.service_config.with_file_name(&name);
+        if durable::exists(&left) {
+            durable::remove(&dir.join(&name))?;
+            durable::rename_new(&left, &dir.join(&name))?;
+        }
     }
     own_unit::save_files(&unit)
 }

@@ -24,7 +24,7 @@ use crate::ctl::host::service::{
 use crate::ctl::host::setup::own_unit;
 use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::names::{DataDir, parent, with_suffix};
+use crate::fs::names::{DataDir, KEYS_CLOSED, parent, with_suffix};
 use crate::migration::legacy::limits::limits;
 use crate::rows::kind::FileKind;
 
@@ -79,6 +79,9 @@ pub(super) fn plan(
             undo_steps_so_far(&mut plan, facts, undo);
         }
     }
+    // The keys are open now, and the next upgrade must leave the clients what they have.
+    let marker = record.data_dir.join(KEYS_CLOSED);
+    plan.add_all(facts.files.has(&marker).then(|| FileStep::remove(marker)));
     let from = record.file();
     let to = facts.files.unused_name(with_suffix(&from, ".rolled-back"));
     plan.add(FileStep::Rename { from, to });

@@ -86,6 +86,7 @@ fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
             "Rename /etc/aspen/config.toml to",
             "Rename /etc/aspen/config.toml.before-upgrade",
             "Rename aspen-node.service.before-upgrade",
+            "Write /etc/aspen-legacy/aspen-node.service.json",
             "Write aspen-node.service.d/zz-aspenctl-rollback.env",
             "Write aspen-node.service.d/zz-aspenctl-rollback.conf",
             "Unguard aspen-node.service",
@@ -102,6 +103,14 @@ fn the_data_of_a_kept_unit_is_converted_while_that_unit_runs_without_a_node() {
     let unmounted = plan("kv-upgraded", |facts| {
         facts.record.kept_unit = Some(KeptUnit::default());
         facts.data = DataState::Empty;
+        facts.files = samples::files(
+            &facts.record,
+            &[
+                "kv.service",
+                "kv.service.d/zz-aspenctl-package.conf",
+                UPGRADED[2],
+            ],
+        );
     });
     assert_order(
         &unmounted.unwrap(),

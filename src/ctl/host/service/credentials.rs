@@ -7,22 +7,28 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
 use super::drop_ins;
 use crate::config::keys_and_defaults::KEYS;
+use crate::config::legacy_unit::drop_in_of;
 use crate::config::translate::http_table_of;
 use crate::config::unit_credentials::{CredentialSource, invocation_link};
-use crate::config::unit_note::UnitNote;
-use crate::config::{CredentialUpdate, SERVICE_TABLE, credential_update_file};
+use crate::config::unit_note::{self, UnitNote};
+use crate::config::{
+    CredentialUpdate, SERVICE_TABLE, credential_update_file, variables_of_service,
+};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::MAX_TEXT_BYTES;
 use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::systemd::UnitFacts;
+use crate::ctl::host::systemd::{UnitFacts, printed_by};
 use crate::ctl::output;
 use crate::fs::durable::{self, system_files};
 use crate::input::secret;
+
+const REINSTALL: &str = "Install the package again, which fits the drop-in to the unit";
 
 /// Makes the secrets that `unit` names now those of its current invocation. The file is written
 /// even if it is empty, since it tells the node that it need not check its credentials itself.
@@ -31,11 +37,23 @@ pub(in crate::ctl::host) fn pass_to(unit: &str) -> Result<(), CtlError> {
     if unit.invocation.is_empty() {
         return Ok(());
     }
-    let note = UnitNote::read(&unit.name).filter(|_| drop_ins::is_own_unit(&unit));
+    let is_own_unit = unit.drop_ins.contains(&drop_in_of(&unit.name));
+    let note = UnitNote::read(&unit.name).filter(|_| is_own_unit);
+    if is_own_unit && note.is_none() {
+        // A sandbox that was added since the drop-in was written would hide the tokens too.
+        let reason = format!(
+            "{} is missing, or hidden from that unit. {REINSTALL}",
+            unit_note::file(&unit.name).display()
+        );
+        let unit = unit.name;
+        return Err(Refusal::Settings { unit, reason }.into());
+    }
     let mut update = changes(&unit, note.is_some())?;
     let mut owner = unit.owner();
     if let Some(note) = note {
-        match as_writer_of(&note.service_config, http_table_of) {
+        let config = &note.service_config;
+        let read = |variables: Vec<_>| as_writer_of(config, |it| http_table_of(it, &variables));
+        match variables_of_service(config).and_then(read) {
             Ok(table) => drop(update.insert(SERVICE_TABLE.to_owned(), table)),
             // The node then reads the file itself, which may be its own, and does not serve without it.
             Err(error) => output::stderr_line(&Refusal::settings(&unit.name, &error).to_string()),
@@ -82,17 +100,21 @@ fn changes(unit: &UnitFacts, is_legacy_unit: bool) -> Result<CredentialUpdate, C
             continue;
         };
         // Our drop-in comes last, and so hides a line that the operator has added since it was written.
-        if let Some(own) = CredentialSource::of(&of_operator, &unit.name, key)
-            && own != source
-        {
+        let own = CredentialSource::of(&of_operator, &unit.name, key);
+        let is_hidden = own.as_ref().is_some_and(|own| *own != source);
+        if let Some(own) = own.filter(|_| is_hidden) {
             source = own;
             source.is_reset = true;
         }
-        let refuse = |cause| Refusal::Settings {
+        let refuse = |cause: &str| Refusal::Settings {
             unit: unit.name.clone(),
             reason: format!("the credential {key} {cause}"),
         };
-        let withheld = "is not passed on: look for a drop-in that resets LoadCredential=";
+        let withheld = &if is_hidden {
+            format!("is hidden by the package's drop-in. {REINSTALL}")
+        } else {
+            "is not passed on: look for a drop-in that resets LoadCredential=".to_owned()
+        };
         match source.file().unwrap_or_default() {
             _ if is_starting && passed.is_some() && !source.is_reset => {}
             _ if source.is_for_systemd() => {
@@ -103,6 +125,9 @@ fn changes(unit: &UnitFacts, is_legacy_unit: bool) -> Result<CredentialUpdate, C
             None if is_starting && !needs_all || source.is_encrypted() || source.has_fallback => {}
             None => {
                 update.insert(key.to_owned(), None);
+            }
+            Some(file) if source.is_encrypted() && is_hidden => {
+                update.insert(key.to_owned(), Some(decrypt(key, &file)?));
             }
             Some(_) if source.is_encrypted() && is_starting => return Err(refuse(withheld).into()),
             Some(file) if source.is_encrypted() => {
@@ -121,6 +146,14 @@ fn changes(unit: &UnitFacts, is_legacy_unit: bool) -> Result<CredentialUpdate, C
         }
     }
     Ok(update)
+}
+
+fn decrypt(key: &str, file: &Path) -> Result<String, CtlError> {
+    let mut command = Command::new("systemd-creds");
+    let output = command.args(["decrypt", "--name", key]).arg(file).output();
+    let output = output.map_err(CtlError::file("decrypt", file))?;
+    let text = printed_by("systemd-creds decrypt", &output)?;
+    secret::read(text.as_bytes()).map_err(CtlError::file("read the credential", file))
 }
 
 /// systemd's copy of a credential. Some releases hide it from the commands of a reload.

@@ -14,8 +14,8 @@ use crate::config::unit_credentials::CredentialSource;
 use crate::config::unit_note::{self, UnitNote};
 use crate::ctl::error::CtlError;
 use crate::ctl::host::read_text;
-use crate::ctl::host::service::PackagedService;
 use crate::ctl::host::service::drop_ins::{self, quoted};
+use crate::ctl::host::service::{PackagedService, SERVICE_USER};
 use crate::ctl::host::steps::FileStep;
 use crate::ctl::host::systemd::UnitFacts;
 use crate::fs::durable;
@@ -61,6 +61,15 @@ pub(in crate::ctl::host) fn drop_in(
             let name = service.credential_name(key);
             lines.push(format!("LoadCredential={key}:{name}"));
         }
+    }
+    // The packaged service closes its directory to others, also during a move that fails.
+    let has_other_user = !["", SERVICE_USER].contains(&unit.user.as_str());
+    if has_other_user
+        && note
+            .data_dir
+            .starts_with(PackagedService::default().state_dir())
+    {
+        lines.push(format!("SupplementaryGroups={SERVICE_USER}"));
     }
     let is_on = |value: &&str| !["no", "false", "off", "0"].contains(value);
     let has = |names: &[&str]| {

@@ -200,11 +200,21 @@ pub(super) fn require_same_protection(
                 .filter(has_file),
         );
     }
-    let Some(key) = keys.into_iter().find(|key| !new.is_given(key)) else {
+    let mut lost = keys.into_iter().find(|key| !new.is_given(key));
+    if let Some((old, _)) = &old {
+        let (old, new) = (&old.settings.http, &new.settings.http);
+        for (key, old, new) in [
+            ("http.token", &old.token, &new.token),
+            ("http.admin_token", &old.admin_token, &new.admin_token),
+        ] {
+            lost = lost.or((old.is_some() && old != new).then_some(key));
+        }
+    }
+    let Some(key) = lost else {
         return Ok(());
     };
     let reason = format!(
-        "{} would lack {key}. Put that secret into {}, or a client into {}",
+        "{} would lack the node's present {key}. Put that secret into {}, or a client into {}",
         service.unit(),
         service.credential(key).display(),
         service.config_file().display()

@@ -61,7 +61,9 @@ pub(super) fn plan(
         } else {
             split_template(&mut plan, &facts);
             plan.add_all(secrets);
-            write_config(&mut plan, &facts);
+            if !record.ran_this_release {
+                write_config(&mut plan, &facts);
+            }
             hand_over(&mut plan, &facts);
         }
     }
@@ -251,7 +253,8 @@ fn split_template(plan: &mut Plan, facts: &UpgradeFacts) {
     plan.add_all(facts.template.files.iter().map(FileStep::set_aside));
 }
 
-/// This comes before the stop, to keep the downtime short: the legacy node has read its file already.
+/// This comes before the stop, to keep the downtime short: the legacy node has read its file already. A node
+/// of this release stops first, because a restart while the file is aside would lack its tokens.
 fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
     let config = &facts.config;
     let file = facts.record.service.config_file();
@@ -308,6 +311,9 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
         undo_steps_so_far(plan, facts);
     }
     plan.add(UnitStep::Stop(legacy.clone()));
+    if record.ran_this_release {
+        write_config(plan, facts);
+    }
     if facts.is_swapping {
         plan.add(DataStep::Swap(dir.clone()));
     }

@@ -21,7 +21,14 @@ pub(super) fn choose(
     facts: &HostFacts,
 ) -> Result<PackagedService, CtlError> {
     let taken = taken_units(unit, data_dir, facts);
-    let service = stood_in_for(unit, data_dir, facts);
+    let mut service = first_free(unit, &taken);
+    // An unused packaged node gives way to a legacy one. Any other keeps the service with its tokens.
+    if facts
+        .node(unit)
+        .is_some_and(|it| it.is_in_own_unit() && !(it.is_legacy && taken.is_empty()))
+    {
+        service = stood_in_for(unit, data_dir, facts);
+    }
     let successor = UnitFacts::of(&service.unit())?;
     if successor.name == unit {
         return Ok(service);
@@ -40,14 +47,25 @@ pub(super) fn choose(
 /// The packaged service whose tokens the node has in its own unit, and keeps from then on. The only node of a
 /// machine gets `aspen-node.service`, which the manual names and `aspenctl` asks by default.
 pub(super) fn stood_in_for(unit: &str, data_dir: &Path, facts: &HostFacts) -> PackagedService {
-    let taken = taken_units(unit, data_dir, facts);
-    match facts.note(unit) {
-        Some(note) if durable::exists(&drop_in_of(unit)) => service_of(note),
-        _ if taken.is_empty() || unit == PackagedService::default().unit() => {
-            PackagedService::default()
-        }
-        _ => free_instance(unit, &taken),
+    if let Some(note) = facts.note(unit)
+        && durable::exists(&drop_in_of(unit))
+    {
+        return service_of(note);
     }
+    let mut taken = taken_units(unit, data_dir, facts);
+    // Two nodes must not share their tokens, even if one has no keys yet.
+    let packaged = facts.nodes.iter().filter(|it| is_unused_default_node(it));
+    let in_use = packaged.filter(|it| it.unit.is_up() || it.unit.is_enabled);
+    taken.extend(in_use.map(|it| it.unit.name.clone()));
+    first_free(unit, &taken)
+}
+
+fn first_free(unit: &str, taken: &[String]) -> PackagedService {
+    let default = PackagedService::default();
+    if taken.is_empty() || unit == default.unit() {
+        return default;
+    }
+    free_instance(unit, taken)
 }
 
 fn service_of(note: &UnitNote) -> PackagedService {

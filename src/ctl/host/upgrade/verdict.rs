@@ -14,8 +14,10 @@ use crate::config::legacy_unit::{self, NO_DATA};
 use crate::config::values::Backend;
 use crate::config::{ConfigError, LoadedConfig, without_conflicts};
 use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
+use crate::ctl::host::facts::programs::is_packaged_node;
 use crate::ctl::host::read_text;
 use crate::ctl::host::refusal::Refusal;
+use crate::ctl::host::service::PackagedService;
 use crate::ctl::host::service::backend_choice::text_with_sqlite;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
@@ -122,8 +124,11 @@ fn of_node(node: &FoundNode, host: &HostFacts) -> (String, Vec<String>) {
     let has_members = loaded
         .as_ref()
         .is_ok_and(|it| !it.settings.cluster.initial_members.is_empty());
-    let is_refused = refusal_of(node, loaded).is_some();
-    text += match (node.is_in_own_unit(), is_refused, is_on_sqlite) {
+    // An installation in a chroot replaces the program, but sets no unit up.
+    let is_replaced =
+        node.is_in_own_unit() || is_packaged_node(&node.wrapped.program) && !node.is_rolled_back();
+    let is_refused = !node.is_in_own_unit() || refusal_of(node, loaded).is_some();
+    text += match (is_replaced, is_refused, is_on_sqlite) {
         (false, ..) if durable::exists(&DataDir::new(&node.data_dir).redb()) => {
             "Do not restart it: its next start runs the legacy program, which can lose writes."
         }
@@ -146,6 +151,11 @@ fn of_node(node: &FoundNode, host: &HostFacts) -> (String, Vec<String>) {
             " Other machines keep the access to {} that they have.",
             translation.listen
         );
+    }
+    if let Some(note) = host.note(unit).filter(|_| node.is_in_own_unit())
+        && let Some(instance) = PackagedService::with_config(Some(&note.service_config)).instance
+    {
+        text += &format!(" It has the tokens of aspen-node@{instance}.");
     }
     if node.unit.is_disabled {
         text += " It is not enabled, so a boot does not start it.";
