@@ -132,7 +132,7 @@ fn apt_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_chang
         "{printed}"
     );
     let version = host.ok("dpkg-query -W -f '${Version}' aspen");
-    assert_eq!(version, format!("{NEXT_VERSION}-1"));
+    assert_eq!(version, format!("1:{NEXT_VERSION}-1"));
 }
 
 /// Installs a dummy RPM that provides the dependencies, because rpm does not know Debian's

@@ -216,7 +216,7 @@ impl<'a> ControlNode<'a> {
         );
         self.variables["aspen_package"] = json!(artifacts::next(Kind::Deb).unwrap());
         self.converge(&[]);
-        let version = format!("{}-1", artifacts::NEXT_VERSION);
+        let version = format!("1:{}-1", artifacts::NEXT_VERSION);
         let installed = self.on_all("dpkg-query -W -f '${Version}' aspen");
         assert_eq!(installed, [version.as_str(); 3]);
         assert_eq!(members(&self.machines[0]), voters([1, 2, 4]));
