@@ -134,7 +134,26 @@ pub struct Transaction {
     pub delete: Vec<String>,
 }
 
+impl Request {
+    /// The transaction of this request, whether it is idempotent or not.
+    pub(crate) fn transaction(&self) -> Option<&Transaction> {
+        match self {
+            Change::Transaction(transaction) => Some(transaction),
+            Change::Idempotent(once) => match &once.change {
+                Change::Transaction(transaction) => Some(transaction),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
 impl Transaction {
+    /// Whether each key that it sets gets a TTL, as in a renewal.
+    pub(crate) fn sets_only_ttls(&self) -> bool {
+        self.set.iter().all(|(_, _, ttl)| ttl.is_some())
+    }
+
     pub(crate) fn expected_bytes(&self) -> usize {
         let bytes = |(key, value): &(String, Option<String>)| {
             key.len() + value.as_deref().map_or(0, str::len)
@@ -397,6 +416,15 @@ impl Entry {
 }
 
 impl Vote {
+    /// The place of this vote among log IDs: after the entries of earlier leaders, and before its candidate's.
+    pub(crate) fn position(self) -> LogId {
+        LogId {
+            term: self.term,
+            node_id: self.node_id,
+            index: 0,
+        }
+    }
+
     /// Its bytes in the metadata table.
     ///
     /// # Errors

@@ -13,6 +13,9 @@ pub(crate) const IDENTITY: &str = "identity";
 /// log's other positions.
 pub(crate) const INSTALLING: &str = "installing_snapshot";
 
+/// Key of this data directory's incarnation: 16 bytes, little-endian.
+pub(crate) const INCARNATION: &str = "incarnation";
+
 /// Key of the incarnation of each known peer, as JSON by node ID. An incarnation is a random number
 /// that identifies a data directory.
 pub(crate) const PEER_INCARNATIONS: &str = "met";

@@ -32,13 +32,14 @@ pub(crate) fn enclosing_service() -> Option<&'static str> {
     system_service_in(&CGROUPS)
 }
 
+/// Whether systemd has started this very process, for a system service or a user's.
+pub(crate) fn is_started_by_systemd() -> bool {
+    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
+}
+
 /// The system service for which systemd has started this very process.
 pub(crate) fn own_service() -> Option<&'static str> {
-    let started: u32 = std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()?;
-    if started != std::process::id() {
-        return None;
-    }
-    enclosing_service()
+    enclosing_service().filter(|_| is_started_by_systemd())
 }
 
 /// The service that runs this node and no other. A wrapper script may be the node's parent, so an

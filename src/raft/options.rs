@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::disk::health::LockReport;
 use super::identity::predecessors::Predecessors;
 use super::network::transport::tcp::{Tcp, Transport};
+use crate::config::cluster_record::position::PositionFile;
 use crate::config::values::{DEFAULT_LOG_KEEP, Protection};
 use crate::protocol::member_settings::ApiProtection;
 use crate::raft_log::Disk;
@@ -55,6 +56,8 @@ pub struct Options {
     /// The clusters that this node has belonged to, according to its record outside the data directory.
     /// That record survives the loss of the data directory.
     pub(crate) predecessors: Predecessors,
+    /// The part of that record in which the node notes how far it has come.
+    pub(crate) position: Option<Arc<PositionFile>>,
     /// Whether the configuration has settings for peers. If so, even a single node listens for peers: see
     /// `identity::accidental_cluster`.
     pub(crate) expects_peers: bool,
@@ -85,6 +88,7 @@ impl Options {
             http: None,
             api_protection: None,
             predecessors: Predecessors::default(),
+            position: None,
             expects_peers: false,
             waits_for_leader: false,
         }

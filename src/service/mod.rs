@@ -166,6 +166,7 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         http: None,
         api_protection: None,
         predecessors: raft::Predecessors::default(),
+        position: None,
         expects_peers: loaded.has_peer_settings(),
         waits_for_leader: false,
     }

@@ -1,10 +1,13 @@
 //! Closes the files with data or secrets to other users, whoever made them.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+
+use nix::unistd::Uid;
 
 use crate::config::LoadedConfig;
 use crate::fs::names::DataDir;
-use crate::fs::{privacy, shell_quote};
+use crate::fs::{durable, privacy, shell_quote};
 use crate::telemetry::events;
 
 /// Call it before the state machine is opened.
@@ -14,7 +17,15 @@ pub(super) fn close_data(dir: &DataDir) {
     }
 }
 
+/// Does nothing for root on another user's data: that user may read a secret only because everybody can.
 pub(super) fn close_secrets(loaded: &LoadedConfig) {
+    let dir = durable::resolved_dir(&loaded.settings.node.data_dir);
+    let owner = dir
+        .and_then(|dir| durable::metadata(&dir))
+        .map(|it| it.uid());
+    if Uid::effective().is_root() && owner.is_ok_and(|owner| owner != 0) {
+        return;
+    }
     for file in &loaded.files_with_secrets {
         if !privacy::close_to_others(file) {
             warn_of(file);

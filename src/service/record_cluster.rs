@@ -9,7 +9,7 @@ use super::reload::Configuration;
 use crate::config::LoadedConfig;
 use crate::config::cluster_record::ClusterRecord;
 use crate::os::blocking_pool::blocking;
-use crate::raft::{Node, Predecessors, RaftStatus};
+use crate::raft::{Node, Options, Predecessors, RaftStatus};
 use crate::telemetry::{Chain, events};
 
 /// Nothing signals that the cluster's ID has become known.
@@ -19,16 +19,25 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// The recorded index follows in steps of this size, so that the file is seldom written.
 const INDEX_STEP: u64 = 1 << 20;
 
-/// The clusters that have been in the node's place, even if its data directory was lost since.
-pub(super) async fn predecessors(configuration: &Arc<Configuration>) -> Predecessors {
+/// Gives consensus the file for its position, and the clusters that have been in the node's place, even if its
+/// data directory was lost since.
+pub(super) async fn add_to(options: &mut Options, configuration: &Arc<Configuration>) {
     let configuration = Arc::clone(configuration);
-    let record = blocking(move || ClusterRecord::read(&configuration.loaded)).await;
-    let record = record.ok().flatten().unwrap_or_default();
-    Predecessors {
+    let opened = blocking(move || {
+        let loaded = &configuration.loaded;
+        (
+            ClusterRecord::read(loaded),
+            ClusterRecord::open_position(loaded),
+        )
+    });
+    let (record, position) = opened.await.unwrap_or_default();
+    let record = record.unwrap_or_default();
+    options.position = position.map(Arc::new);
+    options.predecessors = Predecessors {
         clusters: record.former.into_iter().chain(record.cluster_id).collect(),
         index: record.index,
         backup_of: None,
-    }
+    };
 }
 
 /// Records the cluster of a node that is about to serve, so before a single node's first write.
@@ -91,7 +100,7 @@ pub(super) fn write(record: ClusterRecord, loaded: &LoadedConfig, reports_failur
             MESSAGE_ID = events::CONFIG_DOUBTFUL,
             ASPEN_SETTING = "node.data_dir",
             "The cluster's ID is not recorded outside the data directory, so the node may start empty if \
-             its disk is missing: {}. Let the node write there, or set XDG_STATE_HOME to a writable \
+             its disk is missing: {}. Give its unit a LogsDirectory=, or set XDG_STATE_HOME to a writable \
              directory on another disk",
             Chain(&error)
         );

@@ -15,7 +15,7 @@ use super::error::NodeError;
 use super::failure::report_setup_failure;
 use super::setup::{Setup, set_up};
 use super::start_steps::{check_thread_limit, listen_for_signals, start_event_loop};
-use super::{Lifecycle, NodeArguments, private_files};
+use super::{Lifecycle, NodeArguments};
 use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
 use crate::telemetry;
@@ -49,7 +49,6 @@ impl Lifecycle {
     /// A step returns `None` if a stop was requested while it ran.
     fn start_and_serve(&mut self, inherited_socket: Option<TcpListener>) -> Result<(), NodeError> {
         self.notify_starting();
-        private_files::close_secrets(&self.configuration.loaded);
         check_thread_limit()?;
         let signals = &mut listen_for_signals()?;
         let locked = self.lock_data_dir()?;

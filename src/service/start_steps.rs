@@ -165,7 +165,7 @@ impl Lifecycle {
             None => Some(server.address.to_string()),
         };
         options.api_protection = Some(self.configuration.api_protection.subscribe());
-        options.predecessors = record_cluster::predecessors(&self.configuration).await;
+        record_cluster::add_to(&mut options, &self.configuration).await;
         options.waits_for_leader = storage.waits_for_leader;
         let state_machine = Arc::clone(&storage.state_machine);
         let starting = self.start_raft_node(locked.dir(), state_machine, options, signals);

@@ -181,3 +181,11 @@ pub fn ctl_ok(arguments: &[&str]) -> String {
 pub fn ctl_at(address: std::net::SocketAddr, arguments: &[&str]) -> Run {
     ctl(&[&["--endpoint", &format!("http://{address}")], arguments].concat())
 }
+
+/// Removes what the nodes have noted in `dir` of how far they have come, as the reset of a whole virtual
+/// machine does. Only its peers can then tell that a node runs on an older copy.
+pub fn forget_positions(dir: &Path) {
+    for name in listing(dir).iter().filter(|it| it.ends_with(".position")) {
+        std::fs::remove_file(dir.join(name)).unwrap();
+    }
+}

@@ -55,7 +55,7 @@ pub(crate) struct Slot {
 
 /// Nodes by id, from 1.
 pub(crate) struct Testbed {
-    dir: Scratch,
+    pub(crate) dir: Scratch,
     net: Net,
     pub(crate) addresses: Addresses,
     pub(crate) slots: BTreeMap<u64, Slot>,

@@ -1,5 +1,6 @@
-//! The cluster that a node belongs to, recorded outside its data directory. With this record, a start
-//! knows that data is missing, or is not the node's. `places` says where the record is kept.
+//! Which data is a node's: its cluster, its directory, and how far it has come (`position`). The record is
+//! kept outside the data directory, so a start knows that data is missing, outdated, or not the node's.
+//! `places` says where.
 //!
 //! Only the node writes its record. The file is named after the data directory, so nodes can share a
 //! place. A node whose directory has changed finds its record by its unit or its configuration file.
@@ -7,12 +8,14 @@
 //! This is a stored format: see docs/internals/formats.md.
 
 mod places;
+pub(crate) mod position;
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use self::position::{PositionFile, RecordedPosition};
 use super::LoadedConfig;
 use crate::fs::durable::{self, DurableError, system_files};
 use crate::fs::names;
@@ -46,13 +49,21 @@ pub(crate) struct ClusterRecord {
     bind_mount: Option<PathBuf>,
     /// Without `.service`.
     unit: Option<String>,
-    /// The configuration file, if it names the data directory.
+    /// The configuration file, if it names the data directory by an absolute path.
     config_file: Option<PathBuf>,
     /// Rises with each change, because an old copy may stay in a place that has become read-only.
     generation: u64,
     /// All copies, the one that counts first.
     #[serde(skip)]
     pub(crate) files: Vec<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotRecorded {
+    #[error(transparent)]
+    File(#[from] DurableError),
+    #[error("its unit leaves it no directory that outlasts a stop")]
+    NoPlace,
 }
 
 impl ClusterRecord {
@@ -64,30 +75,72 @@ impl ClusterRecord {
     /// The record of a node with `config` in `unit`, or in a shell.
     pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Option<Self> {
         let data_dir = data_dir(config);
-        let config_file = config_file(config);
+        let mut found = Self::all(config);
+        found.retain(|(record, _)| record.is_of(config, unit));
+        found.sort_by_key(|(record, _)| (record.is_for(&data_dir), record.generation));
+        let files = found.iter().rev().map(|(_, file)| file.clone()).collect();
+        found.pop().map(|(record, _)| Self { files, ..record })
+    }
+
+    /// The records in the node's places, except those of other containers with the same path.
+    fn all(config: &LoadedConfig) -> Vec<(Self, PathBuf)> {
+        let data_dir = data_dir(config);
+        let directory = places::directory_id(&data_dir);
+        let files = record_files(config);
+        let own_name = own_name(config);
+        let has_own = files.iter().any(|file| file.ends_with(&own_name));
         let mut found = Vec::new();
-        for file in places::to_read(config).iter().flat_map(|it| files_in(it)) {
+        for file in files {
             let bytes = durable::read_regular_following_links(&file, MAX_BYTES);
-            let record = match serde_json::from_slice(&bytes.unwrap_or_default()) {
+            let record: Self = match serde_json::from_slice(&bytes.unwrap_or_default()) {
                 Ok(record) => record,
                 // The name of a corrupt record still shows that the directory had data.
-                Err(_) if file.ends_with(file_name(&data_dir)) => Self {
+                Err(_) if file.ends_with(&own_name) => Self {
                     has_data: true,
                     data_dir: data_dir.clone(),
                     ..Self::default()
                 },
                 Err(_) => continue,
             };
-            if record.is_for(&data_dir)
-                || unit.is_some() && record.unit.as_deref() == unit
-                || config_file.is_some() && record.config_file == config_file
-            {
+            let is_of_other = record.data_dir == data_dir
+                && !file.ends_with(&own_name)
+                && (has_own || position::is_held_by_other(&file, directory));
+            if !is_of_other {
                 found.push((record, file));
             }
         }
-        found.sort_by_key(|(record, _)| (record.is_for(&data_dir), record.generation));
-        let files = found.iter().rev().map(|(_, file)| file.clone()).collect();
-        found.pop().map(|(record, _)| Self { files, ..record })
+        found
+    }
+
+    fn is_of(&self, config: &LoadedConfig, unit: Option<&str>) -> bool {
+        self.is_for(&data_dir(config))
+            || unit.is_some() && self.unit.as_deref() == unit
+            || self.config_file.is_some() && self.config_file == config_file(config)
+    }
+
+    /// The positions that this node's data must have reached, if it has their incarnation: that of any member,
+    /// and this node's in another directory. A single node's disk may be put back to a snapshot.
+    pub(crate) fn binding_positions(config: &LoadedConfig) -> Vec<RecordedPosition> {
+        let mut records = Self::all(config);
+        records.retain(|(record, _)| {
+            record.has_other_members
+                || record.is_of(config, own_unit::node_service())
+                    && !record.is_for(&data_dir(config))
+        });
+        let files = records.iter().map(|(_, file)| file);
+        Vec::from_iter(files.filter_map(|file| RecordedPosition::beside(file)))
+    }
+
+    /// Opens the file for the position of the node that this process runs, on another disk if it can.
+    pub(crate) fn open_position(config: &LoadedConfig) -> Option<PositionFile> {
+        let data_dir = data_dir(config);
+        let mut places = places::to_write(config, &Self::read(config).unwrap_or_default().files);
+        places.sort_by_key(|place| is_on_data_disk(place, &data_dir));
+        let name = own_name(config);
+        let open = |place: &PathBuf| {
+            PositionFile::open(&place.join(&name), places::directory_id(&data_dir))
+        };
+        places.iter().find_map(open)
     }
 
     fn is_for(&self, data_dir: &Path) -> bool {
@@ -134,8 +187,8 @@ impl ClusterRecord {
     }
 
     /// Makes this the record of the node that this process runs. Does nothing if it is that already, or if
-    /// the node has no place for a record.
-    pub(crate) fn write(self, config: &LoadedConfig) -> Result<(), DurableError> {
+    /// the data is not meant to last.
+    pub(crate) fn write(self, config: &LoadedConfig) -> Result<(), NotRecorded> {
         let stored = Self::read(config).unwrap_or_default();
         let data_dir = data_dir(config);
         let mut record = Self {
@@ -157,14 +210,14 @@ impl ClusterRecord {
         let text = format!("{:#}\n", json!(record));
         let mut written = Vec::new();
         let mut failure = None;
-        for place in places::to_write(config) {
+        let name = own_name(config);
+        for place in places::to_write(config, &stored.files) {
             // A copy on the data's own disk goes missing with the data, so a second one goes elsewhere.
-            let disk = places::mount_point(&place);
-            let is_on_data_disk = disk == record.mount_point && disk != Path::new("/");
+            let is_on_data_disk = is_on_data_disk(&place, &record.data_dir);
             if is_on_data_disk && !written.is_empty() {
                 continue;
             }
-            let file = place.join(file_name(&record.data_dir));
+            let file = place.join(&name);
             match system_files::write_file(&file, text.as_bytes(), MODE, None) {
                 Ok(()) => written.push(file),
                 Err(error) => {
@@ -177,19 +230,29 @@ impl ClusterRecord {
             }
         }
         if written.is_empty() {
-            return failure.map_or(Ok(()), Err);
+            return match failure {
+                Some(error) => Err(error.into()),
+                None if places::needs_one(config) => Err(NotRecorded::NoPlace),
+                None => Ok(()),
+            };
         }
         let is_written = |file: &Path| {
             let is_beside =
                 |it: &PathBuf| durable::is_same_dir(durable::parent(it), durable::parent(file));
-            file.ends_with(file_name(&record.data_dir)) && written.iter().any(is_beside)
+            file.ends_with(&name) && written.iter().any(is_beside)
         };
         for outdated in stored.files.iter().filter(|file| !is_written(file)) {
             // A copy that stays has a lower generation.
             let _ = durable::remove(outdated);
+            let _ = durable::remove(&names::with_suffix(outdated, position::SUFFIX));
         }
         Ok(())
     }
+}
+
+fn is_on_data_disk(place: &Path, data_dir: &Path) -> bool {
+    let disk = places::mount_point(place);
+    disk == places::mount_point(data_dir) && disk != Path::new("/")
 }
 
 /// JSON needs UTF-8. Links are not resolved: their target may be on the missing disk.
@@ -202,11 +265,11 @@ fn data_dir(config: &LoadedConfig) -> PathBuf {
     absolute(&config.settings.node.data_dir)
 }
 
-/// A node that a flag or a variable gives another directory only shares the file.
+/// A node only shares the file if a flag, a variable or its working directory chooses its data directory.
 fn config_file(config: &LoadedConfig) -> Option<PathBuf> {
     let is_named = config
         .data_dir_in_file()
-        .is_some_and(|dir| absolute(&dir) == data_dir(config));
+        .is_some_and(|dir| dir.is_absolute() && absolute(&dir) == data_dir(config));
     if !is_named {
         return None;
     }
@@ -218,11 +281,29 @@ pub(crate) fn file_name(data_dir: &Path) -> String {
     format!("{PREFIX}{hash:016x}")
 }
 
-fn files_in(place: &Path) -> Vec<PathBuf> {
-    let mut names = durable::list(place).unwrap_or_default();
-    names.retain(|name| {
-        let name = name.to_string_lossy();
-        name.starts_with(PREFIX) && !name.contains(names::TEMPORARY)
+/// Containers can share a place, and see different directories under one path. A node that finds the usual
+/// name held by another one gets a name for its directory.
+fn own_name(config: &LoadedConfig) -> String {
+    let data_dir = data_dir(config);
+    let directory = places::directory_id(&data_dir);
+    let usual = file_name(&data_dir);
+    let second = format!("{usual}-{directory:016x}");
+    let needs_second = places::to_read(config).iter().any(|place| {
+        durable::exists(&place.join(&second))
+            || position::is_held_by_other(&place.join(&usual), directory)
     });
-    names.iter().map(|name| place.join(name)).collect()
+    if needs_second { second } else { usual }
+}
+
+fn record_files(config: &LoadedConfig) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for place in places::to_read(config) {
+        for name in durable::list(&place).unwrap_or_default() {
+            let text = name.to_string_lossy();
+            if text.starts_with(PREFIX) && !text.contains('.') {
+                files.push(place.join(name));
+            }
+        }
+    }
+    files
 }

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 
@@ -21,13 +22,39 @@ pub(super) fn to_read(config: &LoadedConfig) -> Vec<PathBuf> {
     places
 }
 
-/// Where a record may be written, the best place first.
-pub(super) fn to_write(config: &LoadedConfig) -> Vec<PathBuf> {
+/// Where a record may be written, the best place first. A record that exists, in `files`, is kept current
+/// wherever it is.
+pub(super) fn to_write(config: &LoadedConfig, files: &[PathBuf]) -> Vec<PathBuf> {
     let data_dir = &config.settings.node.data_dir;
     let is_data_dir = |dir: &Path| durable::is_same_dir(dir, data_dir);
+    let lasts_as_long = |place: &Path| match (is_temporary(data_dir), is_temporary(place)) {
+        (true, true) => mount_point(place) == mount_point(data_dir),
+        (data, place) => data == place,
+    };
     let mut places = all(config);
-    places.retain(|place| !place.ancestors().any(is_data_dir));
+    places.retain(|place| {
+        let has_record = files.iter().any(|file| durable::parent(file) == place);
+        !place.ancestors().any(is_data_dir)
+            && (has_record || !is_trial(data_dir) && lasts_as_long(place))
+    });
     places
+}
+
+/// Whether a service has data that is meant to last.
+pub(super) fn needs_one(config: &LoadedConfig) -> bool {
+    is_service() && !is_temporary(&config.settings.node.data_dir)
+}
+
+/// Whether somebody is trying Aspen out, and may delete `./data` to begin again. A disk that is mounted
+/// there is meant to last.
+fn is_trial(data_dir: &Path) -> bool {
+    data_dir.is_relative() && !is_service() && mount_point(data_dir) == mount_point(Path::new("."))
+}
+
+/// A wrapper script may be the process that systemd has started.
+fn is_service() -> bool {
+    own_unit::is_started_by_systemd()
+        || own_unit::enclosing_service().is_some() && std::env::var_os("INVOCATION_ID").is_some()
 }
 
 fn all(config: &LoadedConfig) -> Vec<PathBuf> {
@@ -40,26 +67,14 @@ fn all(config: &LoadedConfig) -> Vec<PathBuf> {
         "LOGS_DIRECTORY",
     ];
     places.extend(of_unit.into_iter().filter_map(dir_in));
-    // A wrapper script may be the process that systemd has started.
-    let is_service = own_unit::own_service().is_some()
-        || own_unit::enclosing_service().is_some() && std::env::var_os("INVOCATION_ID").is_some();
-    let data_dir = &config.settings.node.data_dir;
-    if data_dir.is_relative() && !is_service {
-        // Somebody is trying Aspen out, and may delete `./data` to begin again.
-        return places;
-    }
-    let mut shared = Vec::new();
     // In a container, this is on the volume of the backups.
     if !own_unit::has_systemd() && durable::is_dir(Path::new(ORIGINS_DIR)) {
-        shared.push(PathBuf::from(ORIGINS_DIR));
+        places.push(PathBuf::from(ORIGINS_DIR));
     }
-    shared.extend(state_home(is_service).map(|dir| dir.join("aspen")));
-    if is_service {
-        shared.extend(in_var_tmp());
+    places.extend(state_home().map(|dir| dir.join("aspen")));
+    if is_service() {
+        places.extend(in_var_tmp());
     }
-    // A record must not outlive temporary data.
-    shared.retain(|place| !is_temporary(data_dir) || is_temporary(place));
-    places.extend(shared);
     places
 }
 
@@ -76,10 +91,10 @@ fn dir_in(variable: &str) -> Option<PathBuf> {
 }
 
 /// systemd sets no `HOME` for a unit without `User=`.
-fn state_home(is_service: bool) -> Option<PathBuf> {
+fn state_home() -> Option<PathBuf> {
     let of_user = || Some(User::from_uid(Uid::effective()).ok()??.dir);
     dir_in("XDG_STATE_HOME").or_else(|| {
-        let home = dir_in("HOME").or_else(|| is_service.then(of_user)?)?;
+        let home = dir_in("HOME").or_else(|| is_service().then(of_user)?)?;
         (durable::is_dir(&home) && home != Path::new("/")).then(|| home.join(".local/state"))
     })
 }
@@ -92,16 +107,29 @@ fn in_var_tmp() -> Option<PathBuf> {
     (!is_foreign).then_some(dir)
 }
 
+/// Whether `path` is emptied at a boot, or by `PrivateTmp=` at a stop.
 fn is_temporary(path: &Path) -> bool {
-    path.starts_with("/tmp") || path.starts_with("/dev/shm")
+    let existing = nearest_existing(path);
+    let is_private = |mount: mounts::Mount| {
+        let mut names = mount.root.iter();
+        names.any(|name| name.as_encoded_bytes().starts_with(b"systemd-private-"))
+    };
+    existing.starts_with("/tmp")
+        || statfs(&existing).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC)
+        || mounts::above(&existing).pop().is_some_and(is_private)
+}
+
+fn nearest_existing(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_default();
+    let existing = path
+        .ancestors()
+        .find_map(|dir| durable::resolved_dir(dir).ok());
+    existing.unwrap_or_default()
 }
 
 /// The mount point of the file system that has `path`, or would have it.
 pub(super) fn mount_point(path: &Path) -> PathBuf {
-    let existing = path
-        .ancestors()
-        .find_map(|dir| durable::resolved_dir(dir).ok());
-    let existing = existing.unwrap_or_default();
+    let existing = nearest_existing(path);
     let device = |dir: &Path| metadata(dir).map(|it| it.dev());
     let on_same_device = existing
         .ancestors()
@@ -124,6 +152,11 @@ pub(super) fn bind_mount(dir: &Path) -> Option<PathBuf> {
 
 pub(super) fn file_system(dir: &Path) -> Option<u64> {
     Some(statvfs(dir).ok()?.filesystem_id())
+}
+
+/// Tells apart the directories that containers see under one path.
+pub(super) fn directory_id(dir: &Path) -> u64 {
+    file_system(dir).unwrap_or(0) ^ inode(dir).unwrap_or(0)
 }
 
 pub(super) fn inode(dir: &Path) -> Option<u64> {

@@ -52,6 +52,13 @@ pub(crate) enum StartProblem {
     },
     /// The data is not what the node's cluster record describes.
     ForeignData(Box<ForeignData>),
+    /// The node has come further than its data, as these `records` of its position show.
+    OlderCopy {
+        records: Vec<PathBuf>,
+        /// Where the node has last run.
+        former_dir: Option<PathBuf>,
+        is_member: bool,
+    },
     /// The state machine is missing, and its log does not begin with the first entry.
     StateMissing { state: PathBuf, purged: LogId },
     /// The Raft log with the writes of an unfinished live migration is missing beside this state machine.
@@ -178,6 +185,7 @@ impl StartProblem {
             | Self::LegacyFilesMissing { .. }
             | Self::DataElsewhere { .. }
             | Self::ForeignData(_)
+            | Self::OlderCopy { .. }
             | Self::StateMissing { .. }
             | Self::LiveLogMissing { .. }
             | Self::LiveLogReplaced

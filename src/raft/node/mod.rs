@@ -154,7 +154,7 @@ impl Node {
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
         let (shared, space) = watch_disk(dir, &state_machine, &options).await?;
         let gate = WriteGate::new(options.id, &log, &state_machine, &shared, &space);
-        let store = LogStore::new(log.clone(), options.id);
+        let mut store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
         let (comparison, backup_reach) =
             integrity::load(dir, &state_machine, &shared, &opened).await?;
@@ -167,6 +167,9 @@ impl Node {
             reason = gate.until_exhausted() => return Err(StartError::Full(reason)),
         };
         peers.local().http.set(options.id, options.http.clone());
+        if let Some(file) = options.position.clone() {
+            store.note_position_in(file, peers.local().process().incarnation);
+        }
         let listener = server::listen(peers.local(), &options).await?;
         let startup = Startup {
             network: Network {

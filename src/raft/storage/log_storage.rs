@@ -18,6 +18,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 
 use futures_util::{Stream, stream};
 use openraft::alias::{LogIdOf, VoteOf};
@@ -28,7 +29,9 @@ use tokio::sync::{oneshot, watch};
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
 use super::read_entries::read_entries;
+use crate::config::cluster_record::position::PositionFile;
 use crate::model::entry::{Entry, Vote};
+use crate::model::raft_metadata::LogId;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::types::{RaftEntry, Types, from_log_id, from_vote, to_entry, to_log_id, to_vote};
 use crate::raft_log::{Done, Log};
@@ -52,6 +55,8 @@ pub(crate) struct LogStore {
     durable: watch::Sender<Durable>,
     votes: Votes,
     pub(crate) floor: PurgeFloor,
+    /// The node's record of how far it has come, and the incarnation of its data.
+    position: Option<(Arc<PositionFile>, u128)>,
 }
 
 /// The index after the last durable entry; `None` when the log has failed.
@@ -67,6 +72,29 @@ impl LogStore {
             durable,
             votes: Votes::default(),
             floor: PurgeFloor::default(),
+            position: None,
+        }
+    }
+
+    /// Has each vote and each entry noted in `file`, before it is acknowledged. An empty log, as on a bare
+    /// mount point, leaves the file as it is.
+    pub(crate) fn note_position_in(&mut self, file: Arc<PositionFile>, incarnation: u128) {
+        self.position = Some((file, incarnation));
+        self.noter(
+            self.log
+                .vote()
+                .map(Vote::position)
+                .max(self.log.bounds().last),
+        )();
+    }
+
+    /// Returns the function to call once the log is durable up to `reached`.
+    fn noter(&self, reached: Option<LogId>) -> impl FnOnce() + use<> {
+        let position = self.position.clone().zip(reached);
+        move || {
+            if let Some(((file, incarnation), reached)) = position {
+                file.note(incarnation, reached);
+            }
         }
     }
 
@@ -190,8 +218,13 @@ impl RaftLogStorage<Types> for LogStore {
             return Ok(());
         }
         let on_durable = self.votes.begin_save(vote.node_id != self.id);
+        let note = self.noter(Some(vote.position()));
         if vote.node_id == self.id {
-            self.durably(|log, done| log.save_vote(vote, done)).await?;
+            let save = |log: &Log, done: Done| {
+                let done = move |saved: io::Result<()>| done(saved.map(|()| note()));
+                log.save_vote(vote, Box::new(done));
+            };
+            self.durably(save).await?;
             on_durable();
             return Ok(());
         }
@@ -199,6 +232,7 @@ impl RaftLogStorage<Types> for LogStore {
             // After an error the vote stays pending, so no response is sent. A failed log accepts no
             // more writes, so the next append stops the node.
             if saved.is_ok() {
+                note();
                 on_durable();
             }
         };
@@ -222,8 +256,10 @@ impl RaftLogStorage<Types> for LogStore {
     {
         let entries: Vec<_> = entries.into_iter().map(to_entry).collect();
         let last = entries.last().map(|entry| entry.log_id.index);
+        let note = self.noter(entries.last().map(|entry| entry.log_id));
         let durable = self.durable.clone();
         let done = Box::new(move |result: io::Result<()>| {
+            let result = result.map(|()| note());
             match (&result, last) {
                 (Ok(()), Some(last)) => drop(durable.send_replace(Some(last + 1))),
                 (Ok(()), None) => {}

@@ -70,6 +70,8 @@ impl MigrationTask<'_> {
     /// Executes `plan` up to the point where storage can be opened. That may clean up, create an empty
     /// state machine, or run the whole migration, unless it is a live one.
     pub(super) fn execute_plan(&self, plan: &StartPlan) -> Result<ReadyToOpen, NodeError> {
+        // Not earlier: a start that is refused changes nothing.
+        super::private_files::close_secrets(self.loaded);
         let dir = self.locked.dir();
         let settings = &self.loaded.settings;
         let options = migration_options(self.loaded);

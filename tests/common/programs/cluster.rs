@@ -30,7 +30,8 @@ const LEGACY: [&str; 3] = [
 
 /// Nodes by id, from 1.
 pub struct Cluster {
-    dir: Scratch,
+    /// Has the configuration, the records and the log of each node, and usually its data.
+    pub dir: Scratch,
     count: u64,
     /// The second and third byte of all its addresses.
     net: (u8, u8),
@@ -302,7 +303,8 @@ impl Cluster {
         let status = status.json();
         let cluster = status["cluster_id"].as_str().unwrap();
         let is_member = status["membership"] == "voter" || status["membership"] == "learner";
-        if is_member && !status["version"].as_str().unwrap().ends_with("-previous") {
+        // The configuration may be in memory, which is no place for the record of data on a disk.
+        if is_member && !self.disks.contains_key(&id) {
             eventually("the node has recorded its cluster", || {
                 let record = self.cluster_record(id);
                 record.is_some_and(|(_, text)| text.contains(cluster))

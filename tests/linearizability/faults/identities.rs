@@ -31,6 +31,7 @@ pub(crate) const OLDER_COPY: Fault = Fault {
         testbed.kill(victim);
         std::fs::remove_dir_all(testbed.data(victim)).unwrap();
         std::fs::rename(copy.join("data"), testbed.data(victim)).unwrap();
+        common::forget_positions(&testbed.dir);
         testbed.start(victim);
         until_fenced("an older copy", || testbed.status(victim));
         replace(testbed, rng, victim);

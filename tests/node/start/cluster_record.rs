@@ -46,7 +46,7 @@ impl Machine {
 
     fn records(&self) -> Vec<String> {
         let mut names = Vec::from_iter(listing(&self.root));
-        names.retain(|name| name.starts_with("cluster-id-"));
+        names.retain(|name| name.starts_with("cluster-id-") && !name.contains('.'));
         names
     }
 }
@@ -64,6 +64,11 @@ fn stored(launch: Launch) -> Option<String> {
     let found = value(node.ready(), "key");
     node.stop().with(0);
     found
+}
+
+fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.unwrap().success());
 }
 
 /// Runs the command with which `message` ends.
@@ -159,12 +164,7 @@ fn the_copy_that_a_move_to_another_disk_has_left_under_the_mount_point_is_refuse
     let machine = Machine::new();
     let disk = Disk::tmpfs(256 << 20);
     store(machine.launch(), "old");
-    let copied = Command::new("cp")
-        .arg("-a")
-        .arg(&machine.data)
-        .arg(disk.path())
-        .status();
-    assert!(copied.unwrap().success());
+    copy(&machine.data, disk.path());
     let mounted = disk.bind("data", &machine.data);
     store(machine.launch(), "new");
     drop(mounted);
@@ -183,11 +183,7 @@ fn the_copy_under_a_missing_bind_mount_of_the_same_disk_is_refused() {
     let machine = Machine::new();
     let moved = machine.root.join("moved");
     store(machine.launch(), "old");
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&machine.data, &moved])
-        .status();
-    assert!(copied.unwrap().success());
+    copy(&machine.data, &moved);
     let mounted = BindMount::new(&moved, &machine.data);
     store(machine.launch(), "new");
     drop(mounted);
@@ -229,7 +225,8 @@ fn the_record_follows_data_that_moves_and_ignores_a_node_that_shares_the_file() 
     let machine = Machine::new();
     let config = machine.root.join("config.toml");
     let launch = |dir: &str| {
-        let text = format!("http.listen = '127.0.0.1:0'\nnode.data_dir = '{dir}'\n");
+        let dir = machine.root.join(dir);
+        let text = format!("http.listen = '127.0.0.1:0'\nnode.data_dir = {dir:?}\n");
         write(&config, text).unwrap();
         bare_node().config(&config).cwd(&machine.root)
     };
@@ -242,6 +239,71 @@ fn the_record_follows_data_that_moves_and_ignores_a_node_that_shares_the_file() 
 
     store(machine.launch(), "of the other node");
     assert_eq!(stored(launch("second")).unwrap(), "kept");
+
+    copy(&machine.root.join("second"), &machine.root.join("third"));
+    store(launch("third"), "newer");
+    let message = refusal(launch("second"));
+    assert!(message.contains("third again"), "{message}");
+    assert_eq!(stored(launch("third")).unwrap(), "newer");
+    follow(&refusal(launch("second")));
+    assert_eq!(stored(launch("second")).unwrap(), "kept");
+}
+
+#[test]
+fn a_single_node_may_be_put_back_and_a_drill_on_a_copy_does_not_stop_it() {
+    let machine = Machine::new();
+    store(machine.launch(), "old");
+    copy(&machine.data, &machine.root.join("snapshot"));
+    copy(&machine.data, &machine.root.join("drill"));
+    store(machine.launch(), "new");
+    machine.swap("discarded", Some("snapshot"));
+    for _ in 0..3 {
+        let drill = node_on(&machine.root.join("drill"));
+        store(drill.config(&machine.root.join("config.toml")), "drill");
+    }
+    assert_eq!(stored(machine.launch()).unwrap(), "old");
+}
+
+#[test]
+fn throwaway_data_is_not_recorded_beside_the_configuration() {
+    let project = common::fixture::scratch();
+    let config = project.join("config.toml");
+    let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    for dir in [Path::new("data"), &in_memory.path().join("data")] {
+        let text = format!("http.listen = '127.0.0.1:0'\nnode.data_dir = {dir:?}\n");
+        write(&config, text).unwrap();
+        let launch = || bare_node().config(&config).cwd(&project);
+        store(launch(), "discarded");
+        remove_dir_all(project.join(dir)).unwrap();
+        assert_eq!(stored(launch()), None);
+        remove_dir_all(project.join(dir)).unwrap();
+        assert_eq!(listing(&project), ["config.toml"]);
+    }
+}
+
+#[test(slow)]
+fn containers_that_share_a_place_and_a_path_have_a_record_each() {
+    if !is_root("mount namespaces") {
+        return;
+    }
+    let machine = Machine::new();
+    create_dir(&machine.data).unwrap();
+    let launch = |volume: &str| {
+        let volume = machine.root.join(volume);
+        std::fs::create_dir_all(&volume).unwrap();
+        let script = format!("mount --bind {volume:?} {:?} && exec \"$@\"", machine.data);
+        machine
+            .launch()
+            .wrapped_in(&["unshare", "-m", "sh", "-c", &script, "-"])
+    };
+    let mut first = launch("a").start();
+    put(first.ready(), "key", "a");
+    store(launch("b"), "b");
+    refusal(launch("not-mounted"));
+    first.stop().with(0);
+    for volume in ["b", "a", "b"] {
+        assert_eq!(stored(launch(volume)).unwrap(), volume);
+    }
 }
 
 #[test]

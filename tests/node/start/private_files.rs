@@ -90,3 +90,20 @@ fn a_start_and_a_reload_close_the_files_that_hold_secrets() {
     node.signal(Signal::SIGHUP);
     eventually("the configuration is closed", || mode(&config) == 0o640);
 }
+
+#[test]
+fn a_start_by_root_that_is_refused_leaves_the_token_file_of_the_service_readable() {
+    if !is_root("a node of another user") {
+        return;
+    }
+    let root = scratch();
+    let (dir, token) = (root.join("data"), root.join("token"));
+    std::fs::create_dir(&dir).unwrap();
+    give_to_user(&root);
+    write_for_all(&token, "a-token-that-is-long-enough-to-pass");
+    let launch = || node_on(&dir).env("ASPEN_HTTP__TOKEN_FILE", &token);
+    let mut service = as_user(launch()).start();
+    service.ready();
+    assert_ne!(launch().start().end().code(), Some(0));
+    assert_eq!(mode(&token), 0o644);
+}

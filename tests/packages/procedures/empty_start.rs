@@ -131,6 +131,24 @@ fn any_unit_refuses_to_start_without_its_disk_before_its_first_backup() {
 }
 
 #[test]
+fn a_private_tmp_is_no_place_for_the_record() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let unit = "[Service]\nType=notify\nUser=nobody\nPrivateTmp=yes\n\
+                ExecStart=/usr/bin/aspen-node --config /dev/null --data-dir /srv/kv\n";
+    host.write(&format!("{UNITS}/kv.service"), unit);
+    host.ok("install -d -o nobody /srv/kv; systemctl start kv; aspenctl put key value");
+    host.wait_until("journalctl -u kv | grep -q 'Give its unit a LogsDirectory='");
+    assert_eq!(host.ok("find /var/tmp -name 'cluster-id-*'"), "");
+    host.ok(&format!(
+        "echo LogsDirectory=kv >>{UNITS}/kv.service; systemctl daemon-reload; systemctl restart kv
+         systemctl stop kv; rm -r /srv/kv/*"
+    ));
+    assert!(refusal(&host, "kv").contains("/var/log/kv/cluster-id-"));
+}
+
+#[test]
 fn join_founds_no_cluster_on_a_machine_with_backups_until_the_operator_says_so() {
     let Some(host) = Host::running() else { return };
     host.ok(

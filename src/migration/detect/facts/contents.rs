@@ -13,8 +13,10 @@ use crate::migration::detect::raft_log::{last_writes, stale_ttls};
 use crate::migration::detect::request::{PlanCaller, StartRequest};
 use crate::migration::detect::start_problem::StartProblem;
 use crate::migration::error::step::RaftLogError;
-use crate::model::entry::Entry;
-use crate::model::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING, NodeIdentity};
+use crate::model::entry::{Entry, Vote};
+use crate::model::log_records::{
+    self, ACCEPTED, CORRUPTION, IDENTITY, INCARNATION, INSTALLING, NodeIdentity,
+};
 use crate::model::raft_metadata::{self, LogId, Membership};
 use crate::os::exit::Exit;
 use crate::redb::check::CommitChoice;
@@ -46,6 +48,8 @@ pub(crate) struct LogFacts {
     pub(crate) commit: CommitChoice,
     /// Whether the log has a vote, an entry or a purged position.
     pub(crate) has_history: bool,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) incarnation: Option<u128>,
     /// Whether the log's terms are out of order, so that it must be taken over even if it is in Aspen's
     /// format already. Release 0.3.0 may have left such a log.
     pub(crate) needs_order: bool,
@@ -172,9 +176,13 @@ impl ContentsReader {
         };
         let last_in_wal = self.in_wal.get().and_then(|entries| entries.last());
         let shifted = invalid_state.and_then(|invalid_state| invalid_state.shifted);
+        let incarnation = log.records.get(INCARNATION);
+        let incarnation = incarnation.and_then(|bytes| bytes.as_slice().try_into().ok());
         Ok(LogFacts {
             commit: log.commit(),
             has_history: log.last.is_some() || log.vote.is_some(),
+            vote: log.vote,
+            incarnation: incarnation.map(u128::from_le_bytes),
             needs_order: log.is_inverted()
                 && log.wal_mark().is_none()
                 && state.last_applied.is_some(),

@@ -27,6 +27,7 @@ use super::request::{PlanCaller, StartRequest};
 use super::start_problem::StartProblem;
 use crate::config::LoadedConfig;
 use crate::config::cluster_record::ClusterRecord;
+use crate::config::cluster_record::position::RecordedPosition;
 use crate::config::legacy::NamedFile;
 use crate::config::values::Backend;
 use crate::datafile::reader::{identify, legacy_node_ids};
@@ -65,6 +66,8 @@ pub(super) struct DirectoryFacts {
     pub(super) record: Option<ClusterRecord>,
     /// See [`ClusterRecord::missing_mount`].
     pub(super) missing_mount: Option<PathBuf>,
+    /// See [`ClusterRecord::binding_positions`].
+    pub(super) positions: Vec<RecordedPosition>,
 }
 
 /// The files beside the marker of a live migration.
@@ -135,6 +138,7 @@ impl DirectoryFacts {
         let mut facts = Self {
             missing_mount: record.as_ref().and_then(|it| it.missing_mount(config)),
             record,
+            positions: ClusterRecord::binding_positions(config),
             files_elsewhere: files_elsewhere(dir, config),
             is_legacy: is_legacy_node(dir.path()),
             legacy_ids: legacy_node_ids(&dir.legacy_metadata()),

@@ -4,7 +4,7 @@
 //! `aspenctl restore` says so and changes nothing.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::commands::{peer_of, restore_in};
 use super::{CORRUPTION, between_clusters, corruption, listed, members_of, own_log, restored};
@@ -144,6 +144,30 @@ pub(super) fn foreign_data(dir: &DataDir, foreign: &ForeignData) -> String {
     };
     format!(
         "{problem}. Only if {shown} has the data that the node should serve from now on, run: {keep}"
+    )
+}
+
+/// Explains that the data is behind the position in `records`.
+pub(super) fn older_copy(
+    dir: &DataDir,
+    records: &[PathBuf],
+    former_dir: Option<&Path>,
+    is_member: bool,
+) -> String {
+    let dir = dir.absolute();
+    let mut advice = match former_dir.filter(|former| !durable::is_same_dir(former, dir.path())) {
+        Some(former) => format!("Set node.data_dir to {} again", former.display()),
+        None => "Put the newer data back".to_owned(),
+    };
+    if is_member {
+        advice += &format!(". {}", next_step(&NodeState::LostMember));
+    }
+    format!(
+        "{} is an older copy of this node's data, and may lack acknowledged writes. Nothing was changed. \
+         {advice}. Only to give those writes up{}, run: {}",
+        dir.path().display(),
+        if is_member { " on every member" } else { "" },
+        shell_quote::remove(records)
     )
 }
 

@@ -95,6 +95,11 @@ pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode)
             host,
         } => missing_state::data_elsewhere(dir, &state, &prior_data, &host, node),
         StartProblem::ForeignData(foreign) => missing_state::foreign_data(dir, &foreign),
+        StartProblem::OlderCopy {
+            records,
+            former_dir,
+            is_member,
+        } => missing_state::older_copy(dir, &records, former_dir.as_deref(), is_member),
         StartProblem::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)

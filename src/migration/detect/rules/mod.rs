@@ -102,6 +102,11 @@ fn plan_all(
                 Err(problem) => plan.errors.push(problem),
             }
         }
+        // A running node's log is read without its newest entries.
+        if plan.errors.is_empty() && request.caller != PlanCaller::DryRunWhileRunning {
+            let checked = recorded_cluster::require_newest_copy(&directory, contents);
+            plan.errors.extend(checked.err());
+        }
         if !unwritable.is_empty() {
             let database = files.database().map(Path::to_owned);
             plan.errors.push(StartProblem::Unwritable {

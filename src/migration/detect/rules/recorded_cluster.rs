@@ -6,6 +6,7 @@
 //! | no cluster yet | needs `start-empty`, unless the node only waits for a leader |
 //! | what `restore`, `new-cluster` or `join` has just prepared | changes the record |
 //! | anything else, while the recorded disk is not mounted | is refused |
+//! | an older copy of a member, or of a node that has moved | is refused |
 //! | the recorded cluster | goes ahead |
 //! | legacy data, as after a rollback | changes the record |
 //! | a former cluster of this node, whose files were put back | changes the record |
@@ -21,6 +22,32 @@ use crate::migration::detect::facts::DirectoryFacts;
 use crate::migration::detect::facts::contents::FileContents;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::{ForeignData, StartProblem};
+use crate::model::entry::Vote;
+
+/// Fails if the node has come further than this copy of its data, which lacks writes or votes.
+pub(super) fn require_newest_copy(
+    directory: &DirectoryFacts,
+    contents: &FileContents,
+) -> Result<(), StartProblem> {
+    let Some(log) = &contents.log else {
+        return Ok(());
+    };
+    let last = log.with_state.last.max(contents.state.last_applied);
+    let reached = log.vote.map(Vote::position).max(last);
+    let ahead = directory
+        .positions
+        .iter()
+        .filter(|it| Some(it.incarnation) == log.incarnation && Some(it.reached) > reached);
+    let records = Vec::from_iter(ahead.map(|it| it.file.clone()));
+    if records.is_empty() {
+        return Ok(());
+    }
+    Err(StartProblem::OlderCopy {
+        records,
+        former_dir: directory.record.as_ref().map(|it| it.data_dir.clone()),
+        is_member: contents.applied_members().nodes.len() > 1,
+    })
+}
 
 /// Applies the table in this module's documentation. Returns the new record, if the record has to change.
 pub(super) fn check(

@@ -63,6 +63,7 @@ fn a_member_on_an_older_copy_and_a_removed_one_fire() {
     for name in common::listing(&copy) {
         std::fs::copy(copy.join(&name), data.join(&name)).unwrap();
     }
+    common::forget_positions(&cluster.dir);
     let address = cluster.start(followers[0]);
     wait_for(
         address,
