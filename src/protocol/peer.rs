@@ -78,6 +78,9 @@ pub struct Hello {
     /// Where the sender's API listens. The host may be a wildcard.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
+    /// The IDs in the membership at `members_at`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<u64>,
     /// Whether the sender can read [`Verdict::Replaced`], as all since release 1.1.0 can.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_replaced: bool,

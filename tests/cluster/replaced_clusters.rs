@@ -210,3 +210,76 @@ fn with_a_clock_that_is_behind_a_restore_goes_beyond_the_last_one_or_is_refused(
         last = index;
     }
 }
+
+#[test(slow)]
+fn a_recovery_on_a_removed_node_fences_no_member_that_has_missed_the_removal() {
+    let mut cluster = Cluster::new(&["sqlite"; 4]).started();
+    for id in cluster.ids() {
+        cluster.cluster_id(id);
+    }
+    cluster.stop(2);
+    let removed = ctl_at(cluster.address(1), &["members", "remove", "4"]);
+    assert_eq!(removed.code, 0, "{removed:?}");
+    put(cluster.address(1), "key", "kept");
+    for id in [4, 1, 3] {
+        cluster.stop(id);
+    }
+    new_cluster(&cluster, 4);
+    cluster.start(4);
+    // Alone, node 2 cannot know of the removal.
+    cluster.start(2);
+    assert_replaced(&cluster, 2, &cluster.cluster_id(4));
+    cluster.stop(2);
+    for id in [2, 1] {
+        cluster.start(id);
+    }
+    assert_eq!(value(cluster.address(2), "key").as_deref(), Some("kept"));
+    cluster.stop(2);
+    put(cluster.start(2), "key", "written by a quorum with node 2");
+}
+
+#[test(slow)]
+fn an_older_copy_of_a_member_is_refused_at_any_path_even_if_no_peer_could_tell() {
+    let (mut cluster, dir, _) = three_nodes();
+    let copy = |from: &Path, to: &Path| {
+        let copied = std::process::Command::new("cp")
+            .arg("-a")
+            .args([from, to])
+            .status();
+        assert!(copied.unwrap().success());
+    };
+    cluster.stop(3);
+    put(cluster.address(1), "key", "before the snapshot");
+    cluster.pause(2);
+    copy(&cluster.data(2), &cluster.dir.join("snapshot"));
+    cluster.resume(2);
+    put(cluster.address(1), "key", "acknowledged");
+    for id in [2, 1] {
+        cluster.kill(id);
+    }
+    let config = cluster.configure(2, &cluster.members());
+    let elsewhere = common::node::node_on(&cluster.dir.join("snapshot")).config(&config);
+    let (name, secret) = &cluster.environment[0];
+    let refused = elsewhere.env(name, secret).dry_run();
+    assert!(
+        refused.code == 65 && format!("{refused:?}").contains("older copy"),
+        "{refused:?}"
+    );
+
+    std::fs::rename(cluster.data(2), cluster.dir.join("newest")).unwrap();
+    copy(&cluster.dir.join("snapshot"), &cluster.data(2));
+    cluster.launch(2, &cluster.members()).start().end().with(65);
+    assert!(cluster.logged(2, "is an older copy") > 0);
+
+    // The newest data may be copied to another disk and back.
+    std::fs::remove_dir_all(cluster.data(2)).unwrap();
+    copy(&cluster.dir.join("newest"), &dir.join("moved"));
+    copy(&dir.join("moved"), &cluster.data(2));
+    for id in [2, 3] {
+        cluster.start(id);
+    }
+    assert_eq!(
+        value(cluster.address(3), "key").as_deref(),
+        Some("acknowledged")
+    );
+}

@@ -36,6 +36,7 @@ fn the_encoding_of_hello_is_the_same_in_every_version() {
         admitted: true,
         history: vec![6, 7],
         http: None,
+        members: Vec::new(),
         knows_replaced: false,
     };
     assert_eq!(serde_json::to_string(&hello).unwrap(), HELLO);

@@ -63,6 +63,6 @@ pub(crate) async fn fence_if_listed(local: &LocalNode, hello: &Hello) {
     );
     let identity = blocking(move || records::recorded(&log, &path)).await;
     if matches!(identity, Ok(Ok(Some(identity))) if identity.since.is_none()) {
-        local.cluster.supersede(&cause);
+        local.cluster.supersede(&cause, None);
     }
 }

@@ -44,6 +44,10 @@ struct ClusterFacts {
     fenced: Option<String>,
     /// See [`ClusterView::supersede`].
     is_superseded: bool,
+    /// The member whose recovery has superseded this cluster, if that is the only reason for `fenced`.
+    replaced_by: Option<u64>,
+    /// The log index and the members of the latest membership that a peer has reported.
+    reported_members: (Option<u64>, Vec<u64>),
     /// The log index of the latest membership without this node that a peer has reported.
     removed_at: Option<u64>,
 }
@@ -137,6 +141,7 @@ impl ClusterView {
     /// Fences this process until it ends, and so closes its connections. The first reason is kept.
     pub(crate) fn fence(&self, reason: &str) {
         let mut state = self.state.write();
+        state.replaced_by = None;
         if state.fenced.is_none() {
             state.fenced = Some(reason.to_owned());
             drop(state);
@@ -150,14 +155,47 @@ impl ClusterView {
     }
 
     /// Fences this node, also at every later start, because another cluster has the data that clients
-    /// want. The fencing takes effect at once, even if its record in the log has to wait for disk
-    /// space.
-    pub(crate) fn supersede(&self, reason: &str) {
+    /// want: after a recovery on the member `by`, if there was one. The fencing takes effect at once, even if
+    /// its record in the log has to wait for disk space.
+    pub(crate) fn supersede(&self, reason: &str, by: Option<u64>) {
+        let by = by.filter(|_| self.fenced().is_none() || self.state.read().replaced_by.is_some());
         if let Some((log, _)) = self.recorder.log_and_path.get() {
-            records::save_superseded(log, reason);
+            records::save_superseded(log, reason, by);
         }
         self.state.write().is_superseded = true;
         self.fence(reason);
+        self.state.write().replaced_by = by;
+    }
+
+    /// Whether node `id` is a member in the latest membership that this node has heard of.
+    pub(crate) fn is_still_member(&self, id: u64) -> bool {
+        let state = self.state.read();
+        let (at, reported) = &state.reported_members;
+        state.members.contains_key(&id) && (*at <= state.membership_index || reported.contains(&id))
+    }
+
+    /// Notes the membership, at index `at`, of a peer in this cluster. A recovery replaces a cluster only by
+    /// taking a member's place, so this node is no longer fenced for one on a node that had been removed.
+    pub(crate) fn note_members_of_peer(&self, at: Option<u64>, members: &[u64]) {
+        let mut state = self.state.write();
+        // The previous release reports no members.
+        if members.is_empty() || at <= state.membership_index.max(state.reported_members.0) {
+            return;
+        }
+        state.reported_members = (at, members.to_vec());
+        let Some(by) = state.replaced_by.take_if(|by| !members.contains(by)) else {
+            return;
+        };
+        state.fenced = None;
+        state.is_superseded = false;
+        drop(state);
+        if let Some((log, _)) = self.recorder.log_and_path.get() {
+            records::clear_superseded(log);
+        }
+        tracing::info!(
+            target: TARGET,
+            "This node takes part in its cluster again: node {by} had been removed before its recovery"
+        );
     }
 
     /// Whether [`Self::supersede`] was called. Then not even a stale read is answered.

@@ -32,7 +32,7 @@
 //! - No handshake changes a cluster ID that is final.
 //! - A member's incarnation stays recorded after the member is removed, so its node ID cannot come back
 //!   with other data.
-//! - A fenced process stays fenced until it exits.
+//! - A fenced process stays fenced until it exits, unless a node that was no longer a member has fenced it.
 
 pub(crate) mod accidental_cluster;
 pub(crate) mod announce_feature_level;

@@ -6,7 +6,9 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 
 pub(crate) use crate::model::log_records::NodeIdentity;
-use crate::model::log_records::{COMMITTED_MEMBERSHIP, IDENTITY, INSTALLING, PEER_INCARNATIONS};
+use crate::model::log_records::{
+    COMMITTED_MEMBERSHIP, IDENTITY, INCARNATION, INSTALLING, PEER_INCARNATIONS,
+};
 use crate::model::raft_metadata::{self, LogId, StoredMembership};
 use crate::protocol::peer::Process;
 use crate::raft::start_error::StartError;
@@ -17,11 +19,9 @@ use crate::raft_log::{Done, Log};
 const ORPHANED: &str = "orphaned";
 
 /// Key of a flag that qualifies [`ORPHANED`]. A non-empty value means that another cluster has the data
-/// that clients want, so this node does not even answer stale reads.
+/// that clients want, so this node does not even answer stale reads. If a recovery on a member is the
+/// cause, the value is that member's ID: 8 bytes, little-endian.
 const SUPERSEDED: &str = "superseded";
-
-/// Key of this data directory's incarnation (see `peer_identities`): 16 bytes, little-endian.
-const INCARNATION: &str = "incarnation";
 
 /// Key of the start history: the number of starts on this data, then one mark for each recent
 /// start, the newest first. A mark is the [short session](Process::short_session) of the process.
@@ -31,6 +31,10 @@ const STARTS: &str = "starts";
 /// The maximum number of marks in the start history. A peer detects an older copy of this data by
 /// the mark of the last start that it saw. It cannot do that once the mark has left the history.
 const MAX_MARKS: usize = 64;
+
+/// Key of the latest runs on this data, the newest first, as JSON: the mark of each, and the index of the
+/// log's last entry at its start.
+const RUNS: &str = "runs";
 
 /// Key of the last process of each other node by ID: JSON.
 const LAST_PROCESSES: &str = "last_met";
@@ -77,6 +81,20 @@ pub(crate) fn count_start(log: &Log, process: Process) -> Result<(u64, Vec<u64>)
     } else {
         Err(StartError::Full(log.stalled().unwrap_or_default()))
     }
+}
+
+/// Adds the run of `process` to the latest runs on this data, and returns them. Does not wait for the disk,
+/// because the log stores the record before any entry of this run.
+pub(crate) fn add_run(log: &Log, process: Process) -> Result<Vec<(u64, u64)>, StartError> {
+    let stored = serde_json::from_slice(&log.meta(RUNS)?.unwrap_or_default());
+    let mut runs: Vec<_> = stored.unwrap_or_default();
+    let last = log.bounds().last.map_or(0, |last| last.index);
+    runs.insert(0, (process.short_session(), last));
+    runs.truncate(MAX_MARKS);
+    if let Ok(bytes) = serde_json::to_vec(&runs) {
+        log.save_meta(RUNS, &bytes, Box::new(drop));
+    }
+    Ok(runs)
 }
 
 /// The last known process of each peer.
@@ -181,16 +199,23 @@ pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError>
     Ok(log.set_meta(ORPHANED, reason.as_bytes())?)
 }
 
-/// Like [`record_orphaned`], and also records that another cluster has superseded this data. Does not
-/// wait for the disk.
-pub(crate) fn save_superseded(log: &Log, reason: &str) {
+/// Like [`record_orphaned`], and also records that another cluster has superseded this data, after a
+/// recovery on node `by` if there was one. Does not wait for the disk.
+pub(crate) fn save_superseded(log: &Log, reason: &str, by: Option<u64>) {
+    let flag = by.map_or(vec![1], |id| id.to_le_bytes().to_vec());
     log.save_meta(ORPHANED, reason.as_bytes(), Box::new(drop));
-    log.save_meta(SUPERSEDED, &[1], Box::new(drop));
+    log.save_meta(SUPERSEDED, &flag, Box::new(drop));
 }
 
-/// Whether this node is [`orphaned`] because it was superseded: see [`save_superseded`].
-pub(crate) fn is_superseded(log: &Log) -> Result<bool, StartError> {
-    Ok(log.meta(SUPERSEDED)?.is_some_and(|flag| !flag.is_empty()))
+/// Takes [`save_superseded`] back. Does not wait for the disk.
+pub(crate) fn clear_superseded(log: &Log) {
+    log.save_meta(ORPHANED, b"", Box::new(drop));
+    log.save_meta(SUPERSEDED, b"", Box::new(drop));
+}
+
+/// The flag of [`save_superseded`], if this node is [`orphaned`] for that reason.
+pub(crate) fn superseded(log: &Log) -> Result<Option<Vec<u8>>, StartError> {
+    Ok(log.meta(SUPERSEDED)?.filter(|flag| !flag.is_empty()))
 }
 
 /// The reason that [`record_orphaned`] has recorded, if any.

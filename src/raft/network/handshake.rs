@@ -178,9 +178,12 @@ where
         Verdict::Replaced(successor) => {
             let reason = sanitize(&replaced_message(to, &successor));
             // Believe this only from a member: a recovery replaces a cluster by taking a member's place.
-            if local.cluster.is_member(to) {
-                local.cluster.supersede(&reason);
+            if !local.cluster.is_still_member(to) {
+                return Err(refused(
+                    "it was removed, and belongs to another cluster now",
+                ));
             }
+            local.cluster.supersede(&reason, Some(to));
             return Err(HandshakeError::Refused(reason));
         }
     };
@@ -251,6 +254,7 @@ fn hello(
         admitted: local.leader_contact.is_admitted(),
         history: local.history.clone(),
         http: local.http.advertised(local.id()),
+        members: local.cluster.member_ids(),
         knows_replaced: true,
     }
 }

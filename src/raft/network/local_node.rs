@@ -39,6 +39,8 @@ pub(crate) struct LocalNode {
     /// The identities of the peers that this node has met.
     pub(crate) known: KnownPeers,
     pub(crate) predecessors: Predecessors,
+    /// See [`records::add_run`].
+    pub(crate) runs: Vec<(u64, u64)>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) leader_contact: LeaderContact,
     /// Signals that the connections to a peer may have to close.
@@ -65,6 +67,7 @@ impl LocalNode {
             connector: Connector::new(),
             known: KnownPeers::new(Arc::clone(&cluster), Arc::clone(&recorder), changes.clone()),
             predecessors: Predecessors::default(),
+            runs: Vec::new(),
             cluster,
             recorder,
             leader_contact: LeaderContact::default(),
@@ -83,6 +86,7 @@ impl LocalNode {
     ) -> Result<(), StartError> {
         self.process.incarnation = records::incarnation(log)?;
         (self.process.starts, self.history) = records::count_start(log, self.process)?;
+        self.runs = records::add_run(log, self.process)?;
         self.predecessors = Predecessors::load(log)?;
         let incarnations = records::peer_incarnations(log, &path)?;
         let last_processes = records::last_processes(log, &path)?;

@@ -242,6 +242,11 @@ fn check_hello(
             name_of(from)
         ));
     }
+    if hello.to == own && local.cluster.agreed_id().as_ref() == Some(&hello.cluster) {
+        local
+            .cluster
+            .note_members_of_peer(hello.members_at, &hello.members);
+    }
     // A fenced node still answers a hello that only asks for its identity.
     if let Some(reason) = local
         .cluster

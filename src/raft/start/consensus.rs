@@ -291,10 +291,10 @@ pub(crate) async fn peers(
                 .cluster
                 .set_id(&identity.cluster_id, identity.provisional);
         }
-        match records::orphaned(&log)? {
-            Some(reason) if records::is_superseded(&log)? => local.cluster.supersede(&reason),
-            Some(reason) => local.cluster.fence(&reason),
-            None => {}
+        match (records::orphaned(&log)?, records::superseded(&log)?) {
+            (Some(reason), Some(by)) => local.cluster.supersede(&reason, stored_index(Some(&by))),
+            (Some(reason), None) => local.cluster.fence(&reason),
+            (None, _) => {}
         }
         Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
     });

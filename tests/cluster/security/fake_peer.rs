@@ -26,6 +26,7 @@ pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
         admitted: false,
         history: Vec::new(),
         http: None,
+        members: Vec::new(),
         knows_replaced: false,
     }
 }
