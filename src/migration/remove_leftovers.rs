@@ -33,6 +33,9 @@ pub(super) fn remove(dir: &DataDir, leftovers: &[PathBuf]) -> Result<(), Migrati
         let target = [dir.redb(), dir.raft_log()]
             .into_iter()
             .find(|target| names::temporary(target) == *path);
+        // A purge copies the Raft log under the same name, and only a legacy log is ever exchanged.
+        let is_legacy = || backup::identify_redb(path).is_some_and(|(_, it)| it.is_legacy());
+        let target = target.filter(|target| *target == dir.redb() || is_legacy());
         match target.filter(|target| backup::was_displaced(target, path)) {
             Some(target) => durable::rename_new(path, &free_backup_name(&target))?,
             None => {
@@ -68,6 +71,21 @@ fn make_backup_private(path: &Path) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn the_copy_that_a_purge_of_the_log_has_left_is_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(root.path());
+        let leftover = names::temporary(&dir.raft_log());
+        drop(redb::Database::create(dir.raft_log()).unwrap());
+        let copy = redb::Database::create(&leftover).unwrap();
+        let writing = copy.begin_write().unwrap();
+        drop(writing.open_table(redb::TableDefinition::<u64, u64>::new("entries")));
+        writing.commit().unwrap();
+        drop(copy);
+        remove(&dir, &[leftover]).unwrap();
+        assert_eq!(durable::list(root.path()).unwrap(), ["raft-log.redb"]);
+    }
 
     #[test]
     fn a_backup_that_a_leftover_is_a_second_name_of_becomes_private() {

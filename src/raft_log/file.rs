@@ -46,9 +46,9 @@ const CACHE_BYTES: usize = 16 << 20;
 /// tests, so that they reach it with little data.
 pub(super) const LONG_BYTES: u64 = if cfg!(test) { 2 << 20 } else { 352 << 20 };
 
-/// A file larger than this has held a long log. redb would never give that space back, so a purge
-/// replaces the file with a copy.
-const OVERSIZED_BYTES: u64 = 3 * LONG_BYTES;
+/// A file is oversized if it has this many times the size of a long log, or of what the disk has room for.
+/// redb would never give that space back, so a purge replaces the file with a copy.
+const OVERSIZE: u64 = 3;
 
 /// A deletion in redb rewrites the page of 4 KiB where it ends, and may merge that page with the next.
 const REWRITTEN_BYTES: u64 = 16 << 10;
@@ -70,6 +70,8 @@ pub(super) struct LogFile {
     pub(super) corrupt_up_to: Mutex<Option<u64>>,
     /// Whether an attempt to purge by copying has failed. Another attempt would probably fail too.
     has_failed_copy: AtomicBool,
+    /// The bytes of entries for which the disk has room.
+    pub(super) budget: AtomicU64,
     /// How often the file and its WAL were synced.
     pub(super) syncs: Arc<AtomicU64>,
 }
@@ -187,6 +189,7 @@ impl LogFile {
             corruption: OnceLock::new(),
             corrupt_up_to: Mutex::default(),
             has_failed_copy: AtomicBool::new(false),
+            budget: AtomicU64::new(u64::MAX),
             syncs,
         };
         Ok((file, summary))
@@ -285,13 +288,18 @@ impl LogFile {
             .is_ok()
     }
 
-    /// Whether to purge by copying: the file is oversized, the disk has room for a copy, and no copy has
-    /// failed before. The caller checks that the log itself is no longer long.
-    pub(super) fn is_worth_copying(&self) -> bool {
-        let free = || durable::free_space(durable::parent(&self.path));
-        allocated_bytes(&self.path) > OVERSIZED_BYTES
-            && !self.has_failed_copy.load(Ordering::Relaxed)
-            && matches!(free(), Ok(Some(free)) if free > OVERSIZED_BYTES)
+    /// A purge should copy the file if at most so many bytes of entries stay. `None` unless the file is
+    /// oversized, and no copy has failed before.
+    pub(super) fn copy_pays_up_to(&self) -> Option<u64> {
+        let allocated = allocated_bytes(&self.path);
+        let budget = self.budget.load(Ordering::Relaxed);
+        if allocated / OVERSIZE <= LONG_BYTES.min(budget)
+            || self.has_failed_copy.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        let free = durable::free_space(durable::parent(&self.path)).ok()??;
+        Some(LONG_BYTES.min(allocated.min(free) / OVERSIZE))
     }
 
     /// Purges the entries up to `upto` by replacing the file with a copy of the later entries. Unlike a

@@ -492,6 +492,11 @@ impl Log {
         self.queue().file.bytes()
     }
 
+    /// Tells the log how many bytes of the disk it may take. A purge shrinks a file that is far larger.
+    pub(crate) fn set_budget(&self, bytes: u64) {
+        self.queue().file.budget.store(bytes, Ordering::Relaxed);
+    }
+
     /// Finishes the queued operations, saves the committed position and closes the file. Later
     /// operations fail. Writes no longer wait for space on a full disk. A second call does nothing.
     ///

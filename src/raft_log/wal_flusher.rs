@@ -52,9 +52,10 @@ impl FlushBatch {
         let corrupt_up_to = *file.corrupt_up_to.lock();
         let ends_corruption = |upto: &LogId| corrupt_up_to.is_some_and(|last| last <= upto.index);
         let is_long = queue.state().recent.exceeds(LONG_BYTES);
+        let is_within = |bytes| !queue.state().recent.exceeds(bytes);
         let purge_by_copy = self
             .purge
-            .filter(|upto| ends_corruption(upto) || !is_long && file.is_worth_copying());
+            .filter(|upto| ends_corruption(upto) || file.copy_pays_up_to().is_some_and(is_within));
         let purge_in_place = self.purge.filter(|_| purge_by_copy.is_none());
         let may_delete = purge_in_place.is_some_and(|upto| file.is_intact_after(upto));
         let written = file.write(is_long, |tables| {

@@ -9,6 +9,9 @@
 //!   `Measurement::of`). With less free space the disk is full: writes that add data are refused.
 //! - Deletes may use the reserve, except for the *floor*: a quarter of a unit, kept for a stop and a
 //!   start.
+//! - So may the renewal of a TTL, except for half a unit more. Otherwise one application that fills the disk
+//!   would make the keys of all others expire.
+//! - The next backup comes after the reserve, and the Raft log keeps only what is left (`log_budget`).
 //! - Every write *claims* the most space that it can take, until a measurement includes its effect. So
 //!   neither a burst of writes nor a large value can fill the disk between two measurements.
 //!
@@ -35,6 +38,14 @@ use crate::sqlite::PAGE_BYTES;
 pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many halves of a unit a write that sets keys must leave for deletes.
+const HALVES_LEFT_BY_DATA: u64 = 2;
+const HALVES_LEFT_BY_RENEWAL: u64 = 1;
+/// The log's file takes up to this many times the size of the entries that it keeps.
+const LOG_OVERHEAD: u64 = 3;
+/// However large the backup, the log keeps so much that a member which lags a little needs no snapshot.
+const MIN_LOG_BYTES: u64 = 16 << 20;
 
 /// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,6 +99,8 @@ pub(crate) struct SpaceRequest {
     pub(crate) bytes: u64,
     /// Whether the write sets a key. A write that only deletes may use the reserve.
     pub(crate) adds: bool,
+    /// Whether the write only renews TTLs, and so may use a part of the reserve although it sets keys.
+    pub(crate) is_renewal: bool,
 }
 
 impl SpaceRequest {
@@ -107,6 +120,24 @@ impl SpaceRequest {
         Self {
             bytes: 4 * request.bytes() as u64 + pages * u64::from(PAGE_BYTES),
             adds: set > 0,
+            is_renewal: false,
+        }
+    }
+
+    /// For a follower, which cannot tell a renewal before it has applied the earlier entries.
+    pub(crate) fn of_replicated(request: &Request) -> Self {
+        Self {
+            is_renewal: request.transaction().is_some_and(|it| it.sets_only_ttls()),
+            ..Self::of(request)
+        }
+    }
+
+    /// How many halves of a unit the write must leave for deletes.
+    fn halves_left(self) -> u64 {
+        match (self.adds, self.is_renewal) {
+            (false, _) => 0,
+            (true, true) => HALVES_LEFT_BY_RENEWAL,
+            (true, false) => HALVES_LEFT_BY_DATA,
         }
     }
 }
@@ -166,20 +197,22 @@ struct Measurement {
     /// The bytes that new writes can take while the node can still checkpoint, stop and start.
     room: u64,
     in_wal: u64,
-    /// The disk usage of the Raft log's file.
-    log: u64,
+    /// The most bytes of entries that the Raft log should keep.
+    for_log: u64,
 }
 
 impl Measurement {
     fn take(dir: &DataDir, pages: Pages) -> Option<Self> {
         let metadata = |path: &Path| durable::metadata(path).ok();
         let length = |path: &Path| metadata(path).map_or(0, |metadata| metadata.len());
+        let allocated = |path: &Path| metadata(path).map_or(0, |it| it.blocks() * 512);
         let (database, log) = (dir.sqlite(), dir.raft_log());
         let [wal, ..] = names::sqlite_companions(&database);
         let files = Files {
             database: length(&database),
             wal: length(&wal),
-            log: metadata(&log).map_or(0, |metadata| metadata.blocks() * 512),
+            log: allocated(&log),
+            copy: allocated(&dir.copy_path()),
             log_wal: length(&names::raft_log_wal(&log)),
         };
         let (free, size) = volume(dir.path())?;
@@ -204,15 +237,17 @@ impl Measurement {
             + pending.max(unit.saturating_sub(pages.unused))
             + files.log_wal;
         let usable = free + scratch.saturating_sub(pages.in_wal);
+        let reserved = unit + growth;
+        let live = pages.all.saturating_sub(pages.unused);
         Self {
             space: Free {
                 free,
-                reserved: unit + growth,
+                reserved,
                 size,
             },
             room: usable.saturating_sub(pending + files.log_wal + floor(size)),
             in_wal: pages.in_wal,
-            log: files.log,
+            for_log: log_budget(free + files.copy, files.log, reserved, live),
         }
     }
 
@@ -221,15 +256,30 @@ impl Measurement {
     }
 
     /// Whether a follower has room for a write, after earlier writes have `taken` so many bytes.
-    fn admits_replicated(&self, adds: bool, taken: u64) -> bool {
-        taken + self.left_by(adds) < self.room
+    fn admits_replicated(&self, halves_left: u64, taken: u64) -> bool {
+        taken + self.bytes_of(halves_left) < self.room
     }
 
-    /// How much of `room` a write must leave unused. A write that `adds` data leaves one unit for
-    /// deletes.
-    fn left_by(&self, adds: bool) -> u64 {
-        u64::from(adds) * unit(self.space.size)
+    fn bytes_of(&self, halves: u64) -> u64 {
+        halves * unit(self.space.size) / 2
     }
+}
+
+/// The free space that a backup needs for so many `copies` of the `live` data. Twice the reserve stays free,
+/// because a member with less would no longer take over as leader.
+pub(crate) fn needed_for_backup(live: u64, copies: u64, reserved: u64) -> u64 {
+    copies * live + 2 * reserved
+}
+
+/// The most bytes of entries that the Raft log should keep, if its file takes `log` bytes now: what the
+/// reserve and the next backup leave, and no more than a quarter of the free space or of the file.
+///
+/// A backup to this disk needs two copies, and a backup to another disk needs one. The node cannot know which
+/// is next, so it leaves room for the larger one that would fit without the log.
+fn log_budget(free: u64, log: u64, reserved: u64, live: u64) -> u64 {
+    let left_by = |copies| (free + log).checked_sub(needed_for_backup(live, copies, reserved));
+    let left = left_by(2).or(left_by(1)).unwrap_or(u64::MAX);
+    (free.max(log) / 4).min(MIN_LOG_BYTES.max(left / LOG_OVERHEAD))
 }
 
 /// The sizes of the node's files.
@@ -239,6 +289,8 @@ struct Files {
     wal: u64,
     log: u64,
     log_wal: u64,
+    /// The temporary copy of the state machine, whose space is about to be free again.
+    copy: u64,
 }
 
 /// The latest measurement, and the claimed bytes that it does not include yet.
@@ -258,6 +310,8 @@ struct Ledger {
 pub(crate) struct SpaceAccount {
     dir: DataDir,
     ledger: Mutex<Ledger>,
+    /// Each backup that is being made or sent holds a clone.
+    backups: Arc<()>,
 }
 
 impl SpaceAccount {
@@ -267,6 +321,7 @@ impl SpaceAccount {
         let space = Arc::new(Self {
             dir: DataDir::new(dir),
             ledger: Mutex::default(),
+            backups: Arc::default(),
         });
         space.measure(&pages);
         let watched = Arc::downgrade(&space);
@@ -284,8 +339,13 @@ impl SpaceAccount {
 
     fn measure(&self, pages: &PageGauge) {
         let ended = self.ledger.lock().unmeasured;
-        let latest = Measurement::take(&self.dir, pages());
+        let mut latest = Measurement::take(&self.dir, pages());
         let mut ledger = self.ledger.lock();
+        if Arc::strong_count(&self.backups) > 1
+            && let (Some(now), Some(before)) = (&mut latest, ledger.latest)
+        {
+            now.for_log = before.for_log;
+        }
         ledger.latest = latest;
         ledger.unmeasured -= ended;
     }
@@ -305,6 +365,17 @@ impl SpaceAccount {
     pub(crate) fn takes_deletes(&self) -> bool {
         let latest = self.ledger.lock().latest;
         latest.is_none_or(|now| now.room > 0 && now.space.free > floor(now.space.size))
+    }
+
+    /// Whether a renewal of a usual size would fit.
+    pub(crate) fn takes_renewals(&self) -> bool {
+        let latest = self.ledger.lock().latest;
+        latest.is_none_or(|now| now.admits_replicated(HALVES_LEFT_BY_RENEWAL, MIN_FLOOR_BYTES / 4))
+    }
+
+    /// Until the result is dropped, a backup uses the room that was left for it, and the log need not leave more.
+    pub(crate) fn begin_backup(&self) -> Arc<()> {
+        Arc::clone(&self.backups)
     }
 
     fn no_space(&self, now: &Measurement, needed: u64) -> NoSpace {
@@ -348,10 +419,10 @@ impl SpaceAccount {
         space_request: SpaceRequest,
         taken: u64,
     ) -> Option<SpaceShortage> {
-        if space_request.adds && now.is_full() {
+        if space_request.adds && !space_request.is_renewal && now.is_full() {
             return Some(SpaceShortage::Full(self.no_space(now, now.space.reserved)));
         }
-        let needed = space_request.bytes + now.left_by(space_request.adds);
+        let needed = space_request.bytes + now.bytes_of(space_request.halves_left());
         let missing = (taken + needed).checked_sub(now.room)?;
         let full = self.no_space(now, now.space.free + missing);
         Some(match needed {
@@ -370,20 +441,18 @@ impl SpaceAccount {
         unapplied: u64,
     ) -> bool {
         let ledger = self.ledger.lock();
-        let adds = space_requests
-            .iter()
-            .any(|space_request| space_request.adds);
+        let halves_left = space_requests.iter().map(|it| it.halves_left()).max();
         let taken = ledger.unmeasured + unapplied;
         ledger
             .latest
-            .is_none_or(|now| now.admits_replicated(adds, taken))
+            .is_none_or(|now| now.admits_replicated(halves_left.unwrap_or(0), taken))
     }
 
     /// Whether a follower accepts writes that add data, once its earlier writes are applied. That needs
     /// less space than [`Self::check`], so that a follower does not stop before its leader does.
     pub(crate) fn takes_replicated_writes(&self) -> bool {
         let latest = self.ledger.lock().latest;
-        latest.is_none_or(|now| now.admits_replicated(true, 0))
+        latest.is_none_or(|now| now.admits_replicated(HALVES_LEFT_BY_DATA, 0))
     }
 
     /// Counts the `bytes` of writes that a follower has applied as used, until a measurement includes
@@ -392,11 +461,10 @@ impl SpaceAccount {
         self.ledger.lock().unmeasured += bytes;
     }
 
-    /// The most bytes of entries that the Raft log should keep: a quarter of the free space, or a quarter
-    /// of the log's file if that is more. The file seldom shrinks, so keeping less would free nothing.
+    /// See [`log_budget`].
     pub(crate) fn most_for_log(&self) -> u64 {
         let latest = self.ledger.lock().latest;
-        latest.map_or(u64::MAX, |now| now.space.free.max(now.log) / 4)
+        latest.map_or(u64::MAX, |now| now.for_log)
     }
 
     /// The data directory.

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use common::client::{put, send_request, until, value};
+use common::client::{eventually, put, request_with_retry, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::finished;
@@ -37,7 +37,8 @@ fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out()
     );
     assert!(lines[1].starts_with("node 2: from "), "{run:?}");
     assert!(
-        lines[2].starts_with("Not compacted") && lines[2].ends_with("node 3"),
+        lines[2].starts_with("Each member is compacted on its own machine")
+            && lines[2].ends_with("node 3"),
         "{run:?}"
     );
     put(leader, "kept", "later");
@@ -128,4 +129,38 @@ fn a_member_without_room_for_a_snapshot_refuses_it_and_gives_both_figures() {
         |read| read.status == 200,
     );
     assert!(cluster.status(follower)["disk_full"].is_null());
+}
+
+#[test(slow)]
+fn a_cluster_whose_disks_are_full_takes_renewals_and_expires_only_the_other_keys() {
+    if !is_root("full disks") {
+        return;
+    }
+    let cluster = Cluster::on_disks(&["sqlite"; 3], 160 * MIB);
+    let node = cluster.address(cluster.followers()[0]);
+    let write = |key: &str, value: &str, ttl: Option<u64>| {
+        let body = json!({ "value": value, "ttl": ttl });
+        request_with_retry(node, "PUT", &format!("/api/kv/{key}"), Some(&body)).status
+    };
+    let long = "v".repeat(1000);
+    assert_eq!(write("renewed", &long, Some(3600)), 200);
+    assert_eq!(write("abandoned", "v", Some(3600)), 200);
+    put(node, "permanent", "v");
+    for id in cluster.ids() {
+        cluster.disk(id).leave_free(9 * MIB);
+    }
+    eventually("a refusal", || write("permanent", "v", None) == 507);
+    assert_eq!(write("abandoned", "short", Some(1)), 200);
+    eventually("the expiry", || {
+        assert_eq!(write("renewed", &long, Some(3600)), 200);
+        value(node, "abandoned").is_none()
+    });
+    for (key, value, ttl) in [
+        ("new", "v", Some(60)),
+        ("permanent", "v", Some(60)),
+        ("renewed", "v", None),
+        ("renewed", &long.repeat(2), Some(60)),
+    ] {
+        assert_eq!(write(key, value, ttl), 507, "{key}");
+    }
 }

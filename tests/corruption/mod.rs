@@ -48,7 +48,7 @@ fn with_short_logs(backends: &[&'static str]) -> Cluster {
     cluster
 }
 
-/// Writes until the node has purged its log beyond the present entry. A single node must have no backup.
+/// Writes until the node has purged its log beyond the present entry.
 fn outgrow_log(address: SocketAddr) {
     let present = put(address, "large", "");
     eventually("a purge", || {

@@ -30,8 +30,10 @@ fn assert_is_repaired(cluster: &mut Cluster) {
 
 #[test]
 fn the_log_reaches_back_to_the_last_backup_whatever_is_written_since() {
-    let mut cluster = with_short_logs(&["sqlite"]).started();
-    put(cluster.address(1), "before", "the backup");
+    let mut cluster = with_short_logs(&["sqlite"]);
+    let keep = ("ASPEN_TEST_KEEP_FOR_REPAIR", String::new());
+    cluster.environment.push(keep);
+    put(cluster.start(1), "before", "the backup");
     back_up(&cluster);
     cluster.stop(1);
     let address = cluster.start(1);
@@ -39,6 +41,38 @@ fn the_log_reaches_back_to_the_last_backup_whatever_is_written_since() {
     write_much(address);
     eventually("a purge", || cluster.status(1)["last_purged"].is_u64());
     assert_is_repaired(&mut cluster);
+}
+
+#[test]
+fn a_log_that_the_operator_wants_short_stays_short_after_a_backup() {
+    let cluster = with_short_logs(&["sqlite"]).started();
+    put(cluster.address(1), "before", "the backup");
+    back_up(&cluster);
+    super::outgrow_log(cluster.address(1));
+}
+
+#[test(slow)]
+fn the_log_leaves_room_for_the_next_backup() {
+    if !common::disk::is_root("a small disk") {
+        return;
+    }
+    let cluster = Cluster::on_disks(&["sqlite"], 704 << 20);
+    let address = cluster.address(1);
+    let large = "v".repeat(4_000_000);
+    (0..32).for_each(|key| _ = put(address, &key.to_string(), &large));
+    let elsewhere = common::fixture::scratch();
+    let backed_up = ctl_at(address, &["backup", elsewhere.to_str().unwrap()]);
+    assert_eq!(backed_up.code, 0, "{backed_up:?}");
+    (0..32).for_each(|_| _ = put(address, "0", &large));
+    // The log shrinks in the background.
+    eventually("room for a backup on the same disk", || {
+        ctl_at(
+            address,
+            &["backup", cluster.disk(1).path().to_str().unwrap()],
+        )
+        .code
+            == 0
+    });
 }
 
 #[test(slow)]
@@ -74,11 +108,8 @@ fn a_scrub_finds_a_corrupt_log_and_a_backup_makes_the_node_repairable_again() {
         assert!(found.out.contains(words), "{found:?}");
     }
     assert!(integrity(address)["damage"].is_null());
-    assert!(
-        ctl_at(address, &["status"])
-            .out
-            .contains("no recent backup")
-    );
+    let status = ctl_at(address, &["status"]);
+    assert!(status.out.contains("no recent backup"), "{status:?}");
     cluster.kill(1);
     assert!(scrub(cluster.start(1)).is_null());
     back_up(&cluster);

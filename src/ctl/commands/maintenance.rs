@@ -59,7 +59,7 @@ pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
     if !json && !left.is_empty() {
         let left = output::nodes(&left);
         output::line(&format!(
-            "Not compacted yet; run this command on the machine of each: {left}"
+            "Each member is compacted on its own machine. The other members are: {left}"
         ))?;
     }
     Ok(true)

@@ -348,7 +348,7 @@ fn space_requests(append: &AppendEntriesRequest<Types>) -> Vec<SpaceRequest> {
             EntryPayload::Normal(request) => Some(request),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
-    writes.map(SpaceRequest::of).collect()
+    writes.map(SpaceRequest::of_replicated).collect()
 }
 
 fn encode_response(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {

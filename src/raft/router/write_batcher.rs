@@ -18,12 +18,14 @@ use tokio::time::Instant;
 use super::requester::Requester;
 use super::{Route, Router};
 use crate::model::entry::Request;
+use crate::os::blocking_pool::READS;
 use crate::os::pauses::{Moment, Pause};
 use crate::protocol::peer::{Call, PeerResponse};
 use crate::protocol::write_result::WriteResult;
 use crate::raft::disk::write_gate::SPACE_TIME;
 use crate::raft::timing::REQUEST_TIME;
 use crate::store::disk_reserve::SpaceRequest;
+use crate::store::without_row_check;
 use crate::telemetry::Chain;
 
 /// The maximum number of writes in one message.
@@ -38,6 +40,9 @@ const MAX_IN_FLIGHT: usize = 8;
 
 /// The first version of the peer protocol that has [`Call::WriteAfter`].
 const AFTER_PROTOCOL: u32 = 5;
+
+/// A renewal may lengthen a value up to this size, as a counter or a time in a heartbeat does.
+const SHORT_VALUE_BYTES: usize = 256;
 
 /// How long after a pause of its process (`os::pauses`) a leader may still be reading writes that were
 /// forwarded before or during the pause.
@@ -112,7 +117,12 @@ impl Router {
         if !matches!(self.route(), Route::Me) {
             return vec![WriteResult::NotLeader; count];
         }
-        let space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
+        let mut space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
+        if self.context.space.check().is_err() {
+            for (space_request, request) in space_requests.iter_mut().zip(&requests) {
+                space_request.is_renewal = Box::pin(self.is_renewal(request)).await;
+            }
+        }
         let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
         let deadline = Instant::now() + SPACE_TIME;
         // One iteration admits all writes, unless the disk is nearly full or the state machine is corrupt.
@@ -136,13 +146,41 @@ impl Router {
             }
         }
         let mut outcomes = space_requests.iter().zip(&results);
-        if outcomes.any(|(it, result)| it.adds && matches!(result, WriteResult::Written { .. })) {
+        if outcomes.any(|(it, result)| {
+            it.adds && !it.is_renewal && matches!(result, WriteResult::Written { .. })
+        }) {
             self.context
                 .shared
                 .adding_writes
                 .fetch_add(1, Ordering::Relaxed);
         }
         results
+    }
+
+    /// Whether `request` gives a TTL only to keys that have one, and makes no long value longer.
+    async fn is_renewal(&self, request: &Request) -> bool {
+        let Some(transaction) = request.transaction().filter(|it| it.sets_only_ttls()) else {
+            return false;
+        };
+        for (key, value, _) in &transaction.set {
+            if !self.context.timers.is_running(key) {
+                return false;
+            }
+            if value.len() > SHORT_VALUE_BYTES
+                && self.stored_length(key).await.flatten() < Some(value.len())
+            {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// The length of the value that this node has for `key`, if any. `None` if it cannot be read.
+    pub(super) async fn stored_length(&self, key: &str) -> Option<Option<usize>> {
+        let (machine, keys) = (self.context.state_machine.clone(), [key.to_owned()]);
+        let values = READS.run(move || without_row_check(|| machine.get(&keys)));
+        let value = values.await.ok()?.ok()??.pop()?;
+        Some(value.map(|value| value.len()))
     }
 
     /// Appends writes to the log, and returns their results once they are applied.

@@ -3,7 +3,8 @@
 //! an entry stays if no snapshot covers it, or if it is being sent to a peer.
 //!
 //! A node without other members also keeps all entries since its last backup, as long as the disk has room.
-//! That backup and those entries are the only source from which such a node can be repaired.
+//! That backup and those entries are the only source from which such a node can be repaired. An operator who
+//! sets `raft.log_keep` below its default opts out of that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +54,8 @@ const GROWTH_WHILE_SHORT: u64 = 512 << 10;
 /// then completes the purge without a new request.
 pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Decides how far a lack of disk space shortens the log. A purge returns almost no space to the file
-/// system; it only lets new entries reuse the file. So a log that does not grow is not purged, and its
+/// Decides how far a lack of disk space shortens the log. Most purges return no space to the file
+/// system, and only let new entries reuse the file. So a log that does not grow is not purged, and its
 /// entries stay available for a repair.
 #[derive(Default)]
 struct SpaceLimit {
@@ -182,7 +183,9 @@ impl Purger {
     /// The last index to purge; `None` while no purge is worthwhile.
     fn last_to_purge(&mut self) -> Option<u64> {
         let log = &self.context.log;
-        let room = self.limit.bytes(log, self.context.space.most_for_log());
+        let most = self.context.space.most_for_log();
+        log.set_budget(most);
+        let room = self.limit.bytes(log, most);
         let keep = if self.snapshots.is_sending() {
             self.keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING)
         } else {
@@ -203,15 +206,21 @@ impl Purger {
     /// can repair it.
     fn first_for_repair(&self) -> impl Iterator<Item = u64> + use<> {
         let after = |index: u64| index + 1;
-        // Without a backup, a repair needs every entry. An operator who sets `raft.log_keep` below the
-        // default opts out of keeping them all.
-        let whole_log = (self.keep >= DEFAULT_LOG_KEEP).then_some(0);
-        let kept = self.backups.last().map(after).or(whole_log);
-        let is_alone = self.context.shared.corruption.is_alone();
+        // Without a backup, a repair needs every entry.
+        let kept = self.backups.last().map_or(0, after);
+        let is_wanted =
+            self.context.shared.corruption.is_alone() && self.keep >= repair_threshold();
         let begin = first_entry(&self.context.log);
-        let candidates = kept.into_iter().chain(self.backups.last_made().map(after));
-        candidates.filter(move |first| is_alone && *first >= begin)
+        let candidates = std::iter::once(kept).chain(self.backups.last_made().map(after));
+        candidates.filter(move |first| is_wanted && *first >= begin)
     }
+}
+
+/// The `raft.log_keep` from which a single node keeps its log for a repair. Tests of a debug build lower it.
+fn repair_threshold() -> u64 {
+    let is_lowered =
+        cfg!(debug_assertions) && std::env::var_os("ASPEN_TEST_KEEP_FOR_REPAIR").is_some();
+    if is_lowered { 0 } else { DEFAULT_LOG_KEEP }
 }
 
 fn first_entry(log: &Log) -> u64 {

@@ -52,6 +52,7 @@ async fn run_clock(router: &Router, (save_at, interval): &mut (Instant, Duration
         // Heartbeats go on while nothing commits, so only the leader's report shows that the cluster works.
         let works = has_majority
             && gate.refusal().is_none()
+            && router.context.space.takes_renewals()
             && router
                 .leaders_report()
                 .await

@@ -173,6 +173,10 @@ impl ExpiryTimers {
         }
     }
 
+    pub(crate) fn is_running(&self, key: &str) -> bool {
+        self.timers.lock().by_key.contains_key(key)
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.timers.lock().by_key.len()
     }

@@ -16,6 +16,7 @@ fn small_volume(free: u64, files: Files, pages: Pages) -> SpaceAccount {
             latest,
             ..Ledger::default()
         }),
+        backups: Arc::default(),
     }
 }
 
@@ -138,4 +139,32 @@ fn a_directory_that_cannot_be_asked_is_not_called_full() {
     let missing = watch(&dir.path().join("none")).unwrap();
     assert_eq!(missing.check(), Ok(()));
     assert_eq!(missing.claim(&[put(1)]).unwrap().writes, 1);
+}
+
+#[test]
+fn a_full_disk_takes_renewals_until_they_would_use_the_space_for_deletes() {
+    let renewal = SpaceRequest {
+        is_renewal: true,
+        ..put(100)
+    };
+    for (free, takes_renewals) in [(12 * MIB - 1, true), (4 * MIB, true), (2 * MIB, false)] {
+        let space = small_volume(free, Files::default(), Pages::default());
+        assert!(space.claim(&[put(100)]).is_err());
+        assert_eq!(space.takes_renewals(), takes_renewals, "{free}");
+        assert_eq!(space.claim(&[renewal]).is_ok(), takes_renewals, "{free}");
+        assert_eq!(space.admits_replicated(&[renewal], 0), takes_renewals);
+        assert!(space.claim(&[delete(1)]).is_ok());
+    }
+}
+
+#[test]
+fn the_log_gets_what_the_reserve_and_the_next_backup_leave() {
+    let (reserved, live) = (100 * MIB, 1000 * MIB);
+    let budget = |free, log| log_budget(free * MIB, log * MIB, reserved, live) / MIB;
+    assert_eq!(budget(40_000, 0), 10_000, "a large disk");
+    assert_eq!(budget(2500, 0), 100, "a backup to this disk fits");
+    assert_eq!(budget(1000, 1500), 100, "and would without the log");
+    assert_eq!(budget(1800, 0), 200, "only a backup to another disk fits");
+    assert_eq!(budget(2200, 0), 16);
+    assert_eq!(budget(800, 0), 200, "no backup fits anyway");
 }

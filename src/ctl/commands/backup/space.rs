@@ -12,6 +12,7 @@ use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::fs::reserve::volume;
 use crate::os::exit::Exit;
+use crate::store::disk_reserve::needed_for_backup;
 
 /// A margin for what is written after the download, such as the record of its contents.
 const OVERHEAD_BYTES: u64 = 128 << 10;
@@ -26,8 +27,7 @@ pub(super) fn missing_for_file(dir: &Path, length: u64) -> u64 {
 pub(super) struct NodeDisk {
     size: u64,
     free: u64,
-    /// Twice the node's reserve. With less, a member would no longer take over as leader.
-    must_stay_free: u64,
+    reserved: u64,
     /// About the size of a backup.
     live_bytes: u64,
     pub(super) cluster: Option<String>,
@@ -52,7 +52,7 @@ impl NodeDisk {
         Some(Self {
             size,
             free: gauge("aspen_disk_free_bytes")?,
-            must_stay_free: 2 * gauge("aspen_disk_reserved_bytes")?,
+            reserved: gauge("aspen_disk_reserved_bytes")?,
             live_bytes: file_bytes.saturating_sub(storage.reclaimable_bytes.unwrap_or(0)),
             is_healthy: status.integrity.damage.is_none() && status.members_differ.is_none(),
             cluster: status.cluster_id,
@@ -67,7 +67,7 @@ impl NodeDisk {
 
     /// The bytes to free for a backup to this file system.
     pub(super) fn missing_for_backup(&self, dir: &Path) -> u64 {
-        (2 * self.live_bytes + self.must_stay_free).saturating_sub(self.free_now(dir))
+        needed_for_backup(self.live_bytes, 2, self.reserved).saturating_sub(self.free_now(dir))
     }
 
     /// Call it before the node makes its copy for a backup in `dir`.
@@ -92,7 +92,8 @@ impl NodeDisk {
     }
 
     fn require(&self, bytes: u64, free: u64) -> Result<(), CtlError> {
-        if free >= bytes + self.must_stay_free {
+        let needed = needed_for_backup(bytes, 1, self.reserved);
+        if free >= needed {
             return Ok(());
         }
         let message = format!(
@@ -101,7 +102,7 @@ impl NodeDisk {
              back up to another disk, without --keep",
             DecimalBytes(bytes),
             DecimalBytes(free),
-            DecimalBytes(self.must_stay_free)
+            DecimalBytes(needed - bytes)
         );
         Err(CtlError::Partial {
             message,
