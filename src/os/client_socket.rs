@@ -3,6 +3,9 @@
 //! Some clients, such as `nc` and BusyBox's `wget`, close their side of the connection right after
 //! the request, and still read the response. A client that gives up closes it later. The kernel
 //! records both moments, so the difference shows even if this process did not run meanwhile.
+//!
+//! A client that has sent many requests at once is busy with the responses for much longer. If it had
+//! closed both sides, the first of these would have reset the connection.
 
 use std::mem::MaybeUninit;
 use std::os::fd::RawFd;
@@ -10,6 +13,8 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
+
+use super::pauses::Moment;
 
 /// The states of `tcp_info` in which the client may still be reading.
 const ESTABLISHED: u8 = 1;
@@ -19,46 +24,63 @@ const CLOSE_WAIT: u8 = 8;
 /// tick only every 10 ms.
 const SAME_MOMENT: Duration = Duration::from_millis(20);
 /// How long such a client is assumed to wait. Its end would not show, because it has already closed.
-const PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The socket of a client, which the connection's task owns.
 #[derive(Clone, Copy)]
-pub(crate) enum ClientSocket {
-    Plain(RawFd),
+pub(crate) struct ClientSocket {
+    descriptor: RawFd,
     /// TLS sends a record before it closes, which hides when the request ended. So any close counts.
-    Tls(RawFd),
+    has_tls: bool,
+    accepted: Moment,
+    /// Whether an earlier response on this connection has taken longer than [`PATIENCE`].
+    pub(crate) has_stalled: bool,
 }
 
 /// What the socket says of its client.
 pub(crate) enum ClientState {
     Waiting,
-    /// It has closed its side with the request, and may be reading.
-    DoneSending,
+    /// It has closed its side with the request, and may be reading. The kernel's times show that only if the
+    /// machine has not stood still `since`.
+    DoneSending {
+        since: Moment,
+    },
     Gone,
 }
 
 impl ClientSocket {
+    pub(crate) fn accepted(descriptor: RawFd, has_tls: bool) -> Self {
+        Self {
+            descriptor,
+            has_tls,
+            accepted: Moment::now(),
+            has_stalled: false,
+        }
+    }
+
     /// Call this only after the whole request has arrived. If the node has closed the socket itself,
     /// nobody waits for the response, and the result does not matter.
     pub(crate) fn client(self) -> ClientState {
-        let (Self::Plain(socket) | Self::Tls(socket)) = self;
-        let Ok(info) = tcp_info(socket) else {
+        let Ok(info) = tcp_info(self.descriptor) else {
             return ClientState::Gone;
         };
-        match (info.tcpi_state, self) {
-            (ESTABLISHED, _) => ClientState::Waiting,
-            (CLOSE_WAIT, Self::Plain(_)) => {
-                let since_request = Duration::from_millis(info.tcpi_last_data_recv.into());
-                // The packet that closes a connection also counts as an acknowledgement.
-                let since_close = Duration::from_millis(info.tcpi_last_ack_recv.into());
-                if since_request <= since_close + SAME_MOMENT && since_request < PATIENCE {
-                    ClientState::DoneSending
-                } else {
-                    ClientState::Gone
-                }
-            }
-            _ => ClientState::Gone,
+        if info.tcpi_state == ESTABLISHED {
+            return ClientState::Waiting;
         }
+        let ago = |milliseconds: u32| Duration::from_millis(milliseconds.into());
+        let since_request = ago(info.tcpi_last_data_recv);
+        let mut waited = since_request;
+        if !self.has_stalled {
+            waited = waited.min(ago(info.tcpi_last_data_sent));
+        }
+        // The packet that closes a connection also counts as an acknowledgement.
+        let since_close = ago(info.tcpi_last_ack_recv);
+        let is_reading = waited <= since_close + SAME_MOMENT && waited < PATIENCE;
+        if info.tcpi_state != CLOSE_WAIT || self.has_tls || !is_reading {
+            return ClientState::Gone;
+        }
+        let since = self.accepted.min(Moment::now().before(since_request));
+        ClientState::DoneSending { since }
     }
 }
 

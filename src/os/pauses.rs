@@ -84,12 +84,16 @@ pub(crate) async fn watch() {
 }
 
 /// A moment in the life of the process.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Duration);
 
 impl Moment {
     pub(crate) fn now() -> Self {
         Self(read().last)
+    }
+
+    pub(crate) fn before(self, time: Duration) -> Self {
+        Self(self.0.saturating_sub(time))
     }
 
     /// What has happened between this moment and now.

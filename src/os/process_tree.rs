@@ -5,6 +5,7 @@
 //! process adopts and kills them, so it must start no other children. Those that it has inherited
 //! through `exec`, such as a shell's `tee` for its log, get no signal, and nothing waits for them.
 
+mod descendants;
 pub(crate) mod keeper;
 
 use std::ffi::OsString;
@@ -18,12 +19,12 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
-use nix::unistd::Pid;
-use procfs::process::all_processes;
+use nix::unistd::{Pid, getpgid, getpgrp};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
+use self::descendants::{Descendant, descendants};
 use self::keeper::Keeper;
 
 /// The signals by which a user or a service manager asks for an exit.
@@ -55,13 +56,6 @@ enum KeeperState {
     Dead,
 }
 
-#[derive(PartialEq)]
-struct Descendant {
-    id: Pid,
-    /// Tells it from a later process with the same ID.
-    started: u64,
-}
-
 impl ProcessTree {
     /// Starts a program with its arguments, and with one more environment variable.
     pub(crate) fn start(command: &[OsString], variable: (&str, &str)) -> io::Result<Self> {
@@ -72,7 +66,7 @@ impl ProcessTree {
         signal_hook::flag::register(SIGCHLD, Arc::default())?;
         // The search reads the state of every process on the machine, which takes milliseconds.
         let inherited = if has_children() {
-            descendants(Pid::this(), &[])
+            descendants(&[])
         } else {
             Vec::new()
         };
@@ -159,9 +153,12 @@ impl ProcessTree {
                     self.ended_by = Some(signal as i32);
                     self.signal(Signal::SIGTERM);
                 }
-                // The terminal has sent it to the whole group.
-                Ok(Signal::SIGINT | Signal::SIGQUIT)
-                    if received.si_code == nix::libc::SI_KERNEL => {}
+                // The terminal has sent it to this process group, but `timeout`, for one, makes its own.
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT))
+                    if received.si_code == nix::libc::SI_KERNEL =>
+                {
+                    self.signal_those(signal, |id| getpgid(Some(id)) != Ok(getpgrp()));
+                }
                 Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => self.signal(signal),
                 // The command may take it for a reload.
                 Ok(signal) if !self.has_command_exited() => drop(kill(self.command, signal)),
@@ -186,47 +183,51 @@ impl ProcessTree {
     /// Sends a signal to all the processes.
     pub(crate) fn signal(&mut self, signal: Signal) {
         self.is_terminating |= signal == Signal::SIGTERM;
-        for id in self.ids() {
-            // It may have ended meanwhile.
-            let _ = kill(id, signal);
+        self.signal_those(signal, |_| true);
+    }
+
+    /// Stops the processes first, because the child of one that forks during the search would be missed.
+    fn signal_those(&self, signal: Signal, is_meant: impl Fn(Pid) -> bool) {
+        let mut stopped = Vec::new();
+        loop {
+            let known = stopped.len();
+            for id in self.ids() {
+                // It may have ended meanwhile, or be another user's.
+                if !stopped.contains(&id) && is_meant(id) && kill(id, Signal::SIGSTOP).is_ok() {
+                    stopped.push(id);
+                }
+            }
+            if stopped.len() == known {
+                break;
+            }
+        }
+        for signal in [signal, Signal::SIGCONT] {
+            // Children first, so that no parent sees one stopped.
+            for id in stopped.iter().rev() {
+                let _ = kill(*id, signal);
+            }
         }
     }
 
     /// The processes that are left.
     pub(crate) fn ids(&self) -> Vec<Pid> {
-        let found = match self.keeper_state {
-            KeeperState::Running => descendants(self.keeper.id, &[]),
-            KeeperState::Done => Vec::new(),
-            KeeperState::Dead => descendants(Pid::this(), &self.inherited),
-        };
-        found.into_iter().map(|process| process.id).collect()
+        if self.keeper_state == KeeperState::Done {
+            return Vec::new();
+        }
+        let found = descendants(&self.inherited).into_iter();
+        let mut ids = Vec::from_iter(found.map(|it| it.id).filter(|id| *id != self.keeper.id));
+        // `/proc` may hide it.
+        let is_running = self.keeper_state == KeeperState::Running && !self.has_command_exited();
+        if is_running && !ids.contains(&self.command) {
+            ids.insert(0, self.command);
+        }
+        ids
     }
 }
 
 fn has_children() -> bool {
     let without_reaping = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     waitid(Id::All, without_reaping) != Err(nix::Error::ECHILD)
-}
-
-/// The descendants of `root`, without the `excluded` ones and theirs.
-fn descendants(root: Pid, excluded: &[Descendant]) -> Vec<Descendant> {
-    let all = all_processes().into_iter().flatten().flatten();
-    let mut others = Vec::from_iter(all.filter_map(|process| process.stat().ok()));
-    let mut found = Vec::new();
-    let mut parents = vec![root];
-    while let Some(parent) = parents.pop() {
-        for stat in others.extract_if(.., |stat| stat.ppid == parent.as_raw()) {
-            let child = Descendant {
-                id: Pid::from_raw(stat.pid),
-                started: stat.starttime,
-            };
-            if !excluded.contains(&child) {
-                parents.push(child.id);
-                found.push(child);
-            }
-        }
-    }
-    found
 }
 
 /// Lets Ctrl-C and SIGTERM end this process again. The handlers of a [`ProcessTree`] outlive it, and

@@ -91,6 +91,22 @@ fn a_node_that_was_stopped_refuses_the_writes_that_were_waiting() {
 }
 
 #[test(slow)]
+fn pipelined_writes_are_done_although_the_client_has_closed_its_sending_side() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let node = cluster.address(1);
+    put(node, "key", "first");
+    let request = "PUT /api/raw/key HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx";
+    // A sync that takes long on a busy machine may stall one connection.
+    eventually("all writes of a connection are done", || {
+        let mut stream = connect(node);
+        stream.write_all(request.repeat(1000).as_bytes()).unwrap();
+        let mut responses = String::new();
+        leave(stream).read_to_string(&mut responses).unwrap();
+        responses.matches("HTTP/1.1 20").count() == 1000
+    });
+}
+
+#[test(slow)]
 fn a_write_is_dropped_if_its_client_gives_up_during_a_brief_hang() {
     let cluster = Cluster::all(&["sqlite"]);
     let node = cluster.address(1);

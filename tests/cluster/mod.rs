@@ -8,6 +8,7 @@ mod lagging_members;
 mod late_writes;
 mod legacy_clusters;
 mod live_migration;
+mod lock_signals;
 mod members_differ;
 mod missing_raft_log;
 mod problem_reports;

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use common::client::{eventually, put, value};
 use common::cluster::Cluster;
@@ -23,24 +24,24 @@ fn recipe(what: &str) -> &'static str {
     )
 }
 
-struct Shell {
+pub(super) struct Shell {
     dir: Scratch,
     endpoints: String,
 }
 
 /// Dropping it kills all its processes.
-struct Script(Child);
+pub(super) struct Script(Child);
 
 impl Script {
-    fn id(&self) -> Pid {
+    pub(super) fn id(&self) -> Pid {
         Pid::from_raw(self.0.id().cast_signed())
     }
 
-    fn code(&mut self) -> i32 {
+    pub(super) fn code(&mut self) -> i32 {
         self.0.wait().unwrap().code().unwrap()
     }
 
-    fn has_processes(&self) -> bool {
+    pub(super) fn has_processes(&self) -> bool {
         killpg(self.id(), None).is_ok()
     }
 }
@@ -53,7 +54,7 @@ impl Drop for Script {
 }
 
 impl Shell {
-    fn on(cluster: &Cluster) -> Self {
+    pub(super) fn on(cluster: &Cluster) -> Self {
         let endpoints = cluster
             .ids()
             .into_iter()
@@ -65,7 +66,7 @@ impl Shell {
         }
     }
 
-    fn define(&self, program: &str, script: &str) {
+    pub(super) fn define(&self, program: &str, script: &str) {
         std::fs::write(self.dir.join(program), format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(
             self.dir.join(program),
@@ -74,7 +75,7 @@ impl Shell {
         .unwrap();
     }
 
-    fn start(&self, script: &str) -> Script {
+    pub(super) fn start(&self, script: &str) -> Script {
         let programs = Path::new(ctl_program()).parent().unwrap().display();
         let mut shell = Command::new("/bin/sh");
         shell
@@ -87,12 +88,12 @@ impl Shell {
         Script(shell.spawn().unwrap())
     }
 
-    fn lines(&self, file: &str) -> Vec<String> {
+    pub(super) fn lines(&self, file: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.dir.join(file)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
     }
 
-    fn until_lines(&self, file: &str, count: usize) -> Vec<String> {
+    pub(super) fn until_lines(&self, file: &str, count: usize) -> Vec<String> {
         eventually(&format!("{count} lines in {file}"), || {
             self.lines(file).len() >= count
         });
@@ -410,8 +411,8 @@ fn a_lock_and_a_watch_of_one_key_outlast_the_replacement_of_their_token() {
     run("app lock k3 --wait 0 -- true");
 }
 
-/// A relay that holds each request back for 3 s.
-fn slow_relay(node: SocketAddr) -> SocketAddr {
+/// A relay that holds each request back.
+pub(super) fn slow_relay(node: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let relay = move |mut client: TcpStream| {
@@ -419,7 +420,7 @@ fn slow_relay(node: SocketAddr) -> SocketAddr {
         let (mut from_node, mut back) = (to_node.try_clone()?, client.try_clone()?);
         std::thread::spawn(move || std::io::copy(&mut from_node, &mut back));
         while client.peek(&mut buffer)? > 0 {
-            std::thread::sleep(std::time::Duration::from_secs(3));
+            std::thread::sleep(delay);
             let length = client.read(&mut buffer)?;
             to_node.write_all(&buffer[..length])?;
         }
@@ -438,7 +439,7 @@ fn a_slow_cluster_does_not_cost_the_lock() {
     let cluster = Cluster::all(&["sqlite"]);
     let mut shell = Shell::on(&cluster);
     shell.endpoints = [(); 2]
-        .map(|()| slow_relay(cluster.address(1)).to_string())
+        .map(|()| slow_relay(cluster.address(1), Duration::from_secs(3)).to_string())
         .join(",");
     assert_eq!(
         shell.start("aspenctl lock k --ttl 30 -- sleep 24").code(),

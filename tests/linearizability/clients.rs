@@ -140,6 +140,12 @@ impl Clients {
         *addresses.values().nth(nth).unwrap()
     }
 
+    /// One of the keys that are in use now.
+    pub(crate) fn next_key(&self, rng: &mut StdRng) -> u32 {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        number / REQUESTS_PER_ROUND * KEYS + rng.random_range(0..KEYS)
+    }
+
     fn saw(&self, key: u32, value: Option<Value>) {
         let mut seen = self.seen.write().unwrap();
         seen.insert(key, value);
@@ -153,8 +159,7 @@ impl Session<'_> {
             if self.rng.random_ratio(1, 10) {
                 self.switch_node();
             }
-            let number = self.shared.requests.fetch_add(1, Ordering::Relaxed);
-            let key = number / REQUESTS_PER_ROUND * KEYS + self.rng.random_range(0..KEYS);
+            let key = self.shared.next_key(&mut self.rng);
             let served = match self.rng.random_range(0..100) {
                 0..38 => self.operate(key, Action::Get),
                 38..62 => self.operate(key, Action::Put(self.shared.history.next_value())),
@@ -366,7 +371,7 @@ impl Session<'_> {
     }
 }
 
-fn text(value: Value) -> String {
+pub(crate) fn text(value: Value) -> String {
     format!("{value} {PADDING}")
 }
 

@@ -18,6 +18,7 @@ mod clients;
 mod coordination;
 mod data;
 mod faults;
+mod library;
 mod links;
 pub(crate) mod namespaces;
 mod run;

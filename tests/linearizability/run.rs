@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::linearizability::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
-use crate::linearizability::coordination;
 use crate::linearizability::faults::Fault;
 use crate::linearizability::testbed::Testbed;
+use crate::linearizability::{coordination, library};
 use common::client::wait_for;
 use common::load::OnDrop;
 use common::seed::seed;
@@ -60,6 +60,7 @@ pub(crate) fn run_with(
             scope.spawn(move || client.run());
         }
         coordination::start(scope, &clients, seed);
+        scope.spawn(|| library::run(&clients, seed));
         // Ends them also when a check fails.
         let _end = OnDrop(|| clients.stop.store(true, Ordering::Relaxed));
         wait_for_writes(&clients);

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ._json import checked_ttl
+
 
 class Batch:
     """Puts and deletes that happen together, and only if all conditions hold.
@@ -16,7 +18,7 @@ class Batch:
 
     def put(self, key: str, value: str, *, ttl: int | None = None) -> Batch:
         """Sets a key. With `ttl`, the key expires after so many seconds."""
-        self._set.append({"key": key, "value": value, "ttl": ttl})
+        self._set.append({"key": key, "value": value, "ttl": checked_ttl(ttl)})
         return self
 
     def delete(self, key: str) -> Batch:

@@ -206,12 +206,15 @@ def _read_with_http_client(sock: TimedSocket) -> tuple[RawResponse, bool]:
     with HTTPResponse(cast(Any, sock)) as response:
         try:
             response.begin()
+            # `begin` skips only the status 100, and runs again once it has no headers.
+            while response.status < 200:
+                response.headers = cast(Any, None)
+                response.begin()
         except BadStatusLine as error:
             if str(error).startswith(TLS_ALERT.decode()):
                 raise RequiresTls from error
             raise
-        header = response.headers.get
-        raw = RawResponse(response.status, header("Aspen-Index"), header("Aspen-Run"))
+        raw = RawResponse.of(response.status, response.headers.get)
         declared_bytes = response.length
         while not response.isclosed() and response.length != 0:
             raw.body += response.read1(READ_BYTES)

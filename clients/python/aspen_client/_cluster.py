@@ -14,6 +14,7 @@ import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -48,8 +49,10 @@ SLOW_LINK_BYTES_PER_SECOND = 250_000
 CLEANUP_WAIT = 1
 # An index from before every attempt of a write that may have been carried out.
 AFTER = "Idempotency-After"
-# Its response has the node's index, and needs neither a token nor a leader.
+# Its response has the node's cluster and index, and needs neither a token nor a leader.
 LIVEZ = Request("GET", "/livez", {}, b"")
+# Seconds for which a node may be silent in a roll call. It is only skipped after that.
+ROLL_CALL_TIMEOUT = 1.0
 Work = Callable[[], Coroutine[Any, Any, object]]
 OnFailure = Callable[[AspenError], None]
 
@@ -58,6 +61,7 @@ OnFailure = Callable[[AspenError], None]
 class Response:
     body: dict[str, Any]
     index: int  # the Aspen-Index header of a read
+    run: str | None
 
 
 class Flag(ABC):
@@ -177,6 +181,8 @@ class Cluster(ABC):
         for endpoint in self.endpoints:
             endpoint.name.prefetch()
         deadline = deadline or Deadline(self.timeout + wait)
+        if len(self.endpoints) > 1 and not self.observed.has_response:
+            await self._roll_call(deadline)
         # A hung node must leave time for the others. A single endpoint may be a load
         # balancer, which sends the next attempt to another node.
         seconds = min(self.timeout, deadline.left())
@@ -237,6 +243,29 @@ class Cluster(ABC):
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
 
+    async def _roll_call(self, deadline: Deadline) -> None:
+        """Asks all endpoints for their cluster and index, and prefers a current one."""
+        seconds = min(ROLL_CALL_TIMEOUT, deadline.left() / 4 / len(self.endpoints))
+        responses = {}
+        for endpoint in self.endpoints:
+            with suppress(AspenError):
+                limit = Deadline(seconds)
+                responses[endpoint] = await self.exchange(
+                    endpoint, LIVEZ, limit, seconds, 0
+                )
+        observed = self.observed
+        observed.note_roll_call(
+            {it.url: raw.cluster for it, raw in responses.items() if raw.cluster}
+        )
+        if responses:
+            observed.has_response = True
+            best = min(responses, key=lambda it: responses[it].is_behind)
+            self._nodes.preferred = self.endpoints.index(best)
+        # A fenced node names no cluster, and its index may be that of another one.
+        serving = [raw for raw in responses.values() if raw.cluster == observed.cluster]
+        indexes = [parse_index(raw.index) or 0 for raw in serving]
+        observed.note_index(max(indexes, default=0) or None)
+
     async def _set_after(
         self, request: Request, endpoint: Endpoint, deadline: Deadline, seconds: float
     ) -> None:
@@ -248,8 +277,13 @@ class Cluster(ABC):
         if index is None:
             raw = await self.exchange(endpoint, LIVEZ, deadline, seconds, 0)
             # A node that is starting does not tell.
-            if (index := parse_index(raw.index)) is not None:
+            index = parse_index(raw.index)
+            if not raw.is_behind:
                 self.observed.note_index(index)
+            elif len(self.endpoints) > 1:
+                with suppress(Refused):
+                    await self._roll_call(deadline)
+                    index = self.observed.fresh_index()
         if index is None:
             request.headers.pop(AFTER, None)
         else:
@@ -263,21 +297,37 @@ class Cluster(ABC):
         attempt_timeout: float,
         wait: float,
     ) -> Response:
-        """Sends the request to one node, and again if the token has been rotated."""
+        """Sends the request to one node, and again after a rotation or a restore."""
+        observed = self.observed
         while True:
             token = self._token.value if self._token else None
-            signed = request
+            headers = request.headers.copy()
             if token:
-                headers = request.headers | {"Authorization": f"Bearer {token}"}
-                signed = Request(request.method, request.target, headers, request.body)
+                headers["Authorization"] = f"Bearer {token}"
+            if cluster := observed.cluster:
+                headers["Aspen-Cluster"] = cluster
+            signed = Request(request.method, request.target, headers, request.body)
             try:
                 raw = await self.exchange(
                     endpoint, signed, deadline, attempt_timeout, wait
                 )
-                self.observed.note_run(raw.run)
+                observed.has_response = True
+                if (
+                    raw.cluster
+                    and not observed.note_cluster(endpoint.url, raw.cluster)
+                    and raw.status == 421
+                    and endpoint.url in observed.members
+                ):
+                    await self._roll_call(deadline)
+                if raw.status == 421 and observed.cluster != cluster:
+                    continue
+                observed.note_run(raw.run)
                 response = _decode(endpoint.url, request, raw)
-                if index := response.body.get("index", response.index):
-                    self.observed.note_index(index)
+                # A stale read may come from a node that is cut off.
+                if request.method != "GET":
+                    observed.note_index(response.body.get("index"))
+                elif response.index and not request.target.endswith(STALE):
+                    observed.note_index(response.index)
                 return response
             except Denied:
                 if self._token is None:
@@ -327,12 +377,12 @@ def _decode(url: str, request: Request, raw: RawResponse) -> Response:
         empty.status = 503
         raise empty
     elif raw.status == 200:
-        return Response(body, index)
+        return Response(body, index, raw.run)
     else:
         code = shorten(body["error"]["code"])
         message = shorten(body["error"]["message"])
     if code == "key_not_found":
-        return Response({}, index)
+        return Response({}, index, raw.run)
 
     error: AspenError
     if code == "conflict":

@@ -1,6 +1,7 @@
 """One node, and what an HTTP exchange with it takes and returns."""
 
 import math
+import re
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 TLS_ALERT = b"\x15\x03"
 # Bodies move in pieces of this size, so that the limits are checked between them.
 PIECE_BYTES = 256 << 10
+PLAIN_ID = re.compile("[!-~]{1,100}")
 
 T = TypeVar("T")
 
@@ -40,8 +42,20 @@ class RawResponse:
     status: int
     index: str | None
     run: str | None
+    cluster: str | None
+    is_behind: bool  # Other nodes may have a much newer index.
     body: bytearray = field(default_factory=bytearray)
     is_cut: bool = False  # The body is too large, so only its start was read.
+
+    @classmethod
+    def of(cls, status: int, header: Callable[[str], str | None]) -> "RawResponse":
+        """The run and the cluster go into later requests, so they must be plain."""
+        run, cluster = (
+            text if text and PLAIN_ID.fullmatch(text) else None
+            for text in (header("aspen-run"), header("aspen-cluster"))
+        )
+        is_behind = header("aspen-behind") is not None
+        return cls(status, header("aspen-index"), run, cluster, is_behind)
 
 
 class Endpoint:

@@ -61,11 +61,10 @@ class ResponseParser:
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
         if status >= 200:
-            index, run = self._text(b"aspen-index"), self._text(b"aspen-run")
-            self._raw = RawResponse(status, index, run)
+            self._raw = RawResponse.of(status, self._text)
 
-    def _text(self, header: bytes) -> str | None:
-        value = self._headers.get(header)
+    def _text(self, header: str) -> str | None:
+        value = self._headers.get(header.encode())
         return None if value is None else value.decode("latin-1")
 
     def on_body(self, body: bytes) -> None:

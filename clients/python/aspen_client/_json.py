@@ -1,6 +1,7 @@
 """JSON, by orjson if that is installed, because it is many times faster on long values."""
 
 import json
+import math
 from contextlib import suppress
 from typing import Any
 
@@ -30,3 +31,10 @@ def from_json(data: bytearray) -> Any:
     if HAS_ORJSON and len(data) <= MAX_ORJSON_BYTES:
         return orjson.loads(data)
     return json.loads(data.decode())
+
+
+def checked_ttl(ttl: int | None) -> int | None:
+    """orjson writes NaN and infinity as null, which would mean a permanent key."""
+    if isinstance(ttl, float) and not math.isfinite(ttl):
+        raise ValueError(f"a TTL must be a whole number of seconds, not {ttl}")
+    return ttl

@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 from ._batch import Batch
 from ._cluster import STALE, Cluster
 from ._errors import Conflict
+from ._json import checked_ttl
 from ._listing import key_path, text
 
 # Seconds. After a conflict, `update` pauses for a random part of a doubling limit.
@@ -29,7 +30,7 @@ async def get(cluster: Cluster, key: str, stale: bool) -> str | None:
 async def put(
     cluster: Cluster, key: str, value: str, ttl: int | None, expect: str | Expect | None
 ) -> int:
-    body = {"value": value, "ttl": ttl}
+    body = {"value": value, "ttl": checked_ttl(ttl)}
     if expect is not Expect.ANYTHING:
         body["expect"] = expect
     return int((await cluster.call("PUT", key_path(key), body)).body["index"])

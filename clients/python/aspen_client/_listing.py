@@ -14,6 +14,8 @@ from ._watch import Cursor
 
 # The most that a node allows.
 PAGE_PAIRS = 1000
+# How often a load balancer is asked for a certain node, of at most ten.
+TRIES_FOR_RUN = 100
 # Seconds between two requests to a node that has not applied the last page's index.
 CATCH_UP_PAUSE = 0.02
 
@@ -77,7 +79,12 @@ class Listing:
         interruptions = self.cluster.observed.interruptions
         values, indexes = dict(pairs(response)), [response.index]
         while (after := response.body["next"]) is not None:
-            response = await self.page(after)
+            # The other nodes behind a load balancer may be far ahead or behind.
+            run = response.run
+            for _ in range(TRIES_FOR_RUN if self.stale else 1):
+                response = await self.page(after)
+                if response.run == run:
+                    break
             values.update(pairs(response))
             indexes.append(response.index)
         return values, indexes, interruptions

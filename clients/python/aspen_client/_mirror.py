@@ -128,14 +128,12 @@ class Follower:
                     latest = await listing.snapshot()
                     cursor = self._cursor_at(latest)
                     interruptions = latest._interruptions
-                    if is_behind:
-                        latest = self._unless_same(latest)
-                    is_behind = False
+                    latest = self._unless_same(latest)
                 else:
                     latest = await self._with_next_writes(cursor)
                     if interruptions != self._cluster.observed.interruptions:
                         # The node may have come back with older data.
-                        cursor, is_behind = None, True
+                        cursor = None
                         continue
                 self._publish(latest)
             except AspenError as error:
@@ -155,7 +153,11 @@ class Follower:
     async def _with_next_writes(self, cursor: Cursor) -> Snapshot:
         wait = 0 if self.error else POLL_SECONDS
         writes = await cursor.fetch(wait, on_failure=self._report)
-        return self.current._after(writes) if writes else self.current
+        current = self.current
+        last = {key: value for write in writes for key, value in write.changes.items()}
+        # A renewal is no change.
+        is_same = all(current.get(key) == value for key, value in last.items())
+        return current if is_same else current._after(writes)
 
     def _publish(self, latest: Snapshot) -> None:
         if not self._closed.is_set():

@@ -1,7 +1,9 @@
 """Follows the changes of keys by long polls.
 
-A node whose disk is put back uses its indexes again, for other writes. So after an
-interruption, a cursor asks once more for its last write, and for what has followed it.
+A node whose disk is put back uses its indexes again, for other writes. So each poll
+names the run of the node that has reported its index, and a single node checks that its
+data continues from there. Members cannot check that. So after an interruption, a cursor
+also asks once more for its last write, and for what has followed it.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from urllib.parse import urlencode
 
 from ._blocking import run
 from ._clock import Deadline
-from ._cluster import Cluster, OnFailure, encode
+from ._cluster import Cluster, OnFailure, Response, encode
 from ._errors import HistoryGone, Refused
 
 # Seconds for which a node holds a poll. It is short, so that this client or a proxy
@@ -58,16 +60,20 @@ class Cursor:
         # Set once the cluster's data was found to be replaced. New writes can hide that.
         self._replaced: str | None = None
         self.after = after
+        self._run: str | None = None
 
     @classmethod
     async def open(
         cls, cluster: Cluster, keys: dict[str, str], after: int | None
     ) -> Cursor:
-        if after is None:
-            # Fixes the start, so that no write after this call is missed.
-            target = "/api/watch?" + urlencode({**keys, "wait": 0})
-            after = (await cluster.call("GET", target, may_queue=False)).body["index"]
-        return cls(cluster, keys, after)
+        if after is not None:
+            return cls(cluster, keys, after)
+        # Fixes the start, so that no write after this call is missed.
+        target = "/api/watch?" + urlencode({**keys, "wait": 0})
+        response = await cluster.call("GET", target, may_queue=False)
+        cursor = cls(cluster, keys, response.body["index"])
+        cursor._run = response.run
+        return cursor
 
     async def next(self) -> Write:
         while not self._pending:
@@ -96,20 +102,22 @@ class Cursor:
         if self._replaced:
             raise HistoryGone(self._replaced)
         after, (earlier, digest) = self.after, self._recheck
-        index, writes = await self._ask(after, wait, deadline, on_failure)
+        response = await self._ask(after, wait, deadline, on_failure)
+        writes = _writes_in(response)
         interruptions = self._cluster.observed.interruptions
         if interruptions != self._interruptions and earlier < after:
             # A node that lacks the history, or is behind, proves nothing.
             with suppress(HistoryGone):
-                reached, again = await self._ask(earlier, 0, deadline, on_failure)
-                again = [write for write in again if write.index <= after]
-                if reached > earlier and _digest(again) != digest:
+                second = await self._ask(earlier, 0, deadline, on_failure)
+                again = [write for write in _writes_in(second) if write.index <= after]
+                if second.body["index"] > earlier and _digest(again) != digest:
                     self._replaced = "the node has gone back to older data"
         if self._replaced:
             raise HistoryGone(self._replaced)
         if self.after != after:  # Another task has fetched these writes meanwhile.
             return []
-        self.after, self._interruptions = index, interruptions
+        self.after, self._run = response.body["index"], response.run
+        self._interruptions = interruptions
         if writes:
             self._recheck = writes[-1].index - 1, _digest(writes[-1:])
         return writes
@@ -120,11 +128,13 @@ class Cursor:
         wait: int,
         deadline: Deadline | None,
         on_failure: OnFailure | None,
-    ) -> tuple[int, list[Write]]:
+    ) -> Response:
         query = urlencode({**self._keys, "after": after, "wait": wait})
         request = encode("GET", "/api/watch?" + query)
+        if self._run:
+            request.headers["Aspen-Run"] = self._run
         try:
-            response = await self._cluster.send(
+            return await self._cluster.send(
                 request, deadline=deadline, wait=wait, on_failure=on_failure
             )
         except Refused as error:
@@ -132,11 +142,13 @@ class Cursor:
                 self._replaced = error.args[0]
                 raise HistoryGone(*error.args) from error
             raise
-        body = response.body
-        return body["index"], [
-            Write(index, {change["key"]: change["value"] for change in changes})
-            for index, changes in groupby(body["changes"], lambda row: row["index"])
-        ]
+
+
+def _writes_in(response: Response) -> list[Write]:
+    return [
+        Write(index, {change["key"]: change["value"] for change in changes})
+        for index, changes in groupby(response.body["changes"], lambda it: it["index"])
+    ]
 
 
 class Watch:

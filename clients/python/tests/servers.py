@@ -115,7 +115,7 @@ def three_nodes():
 
 def skip_with_previous_release(test, node):
     with urlopen(f"http://{node.address}/livez") as response:
-        if "Aspen-Index" not in response.headers:
+        if "Aspen-Cluster" not in response.headers:
             test.skipTest("the node's release is too old")
 
 
@@ -150,8 +150,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         with closing(http.client.HTTPConnection(self.server.node.address)) as node:
             node.request(self.command, self.path, self.body, self.headers)
             response = node.getresponse()
-            names = "Aspen-Index", "Aspen-Run"
-            headers = {name: response.getheader(name, "0") for name in names}
+            headers = {
+                name.title(): value
+                for name, value in response.getheaders()
+                if name.startswith("aspen-")
+            }
             return response.status, headers, response.read()
 
     def respond(self):

@@ -35,7 +35,10 @@ class Connections(WithClient):
         chunks = b'4\r\n{"co\r\n7\r\nunt":1}\r\n0\r\nName: trailer\r\n\r\n'
         proxy = self.serve(
             OK + b"Transfer-Encoding: chunked\r\n\r\n" + chunks,
-            b"HTTP/1.1 100 Continue\r\n\r\n" + count_of(2),
+            b"HTTP/1.1 100 Continue\r\n\r\n"
+            + b"HTTP/1.1 102 Processing\r\n\r\n"
+            + b"HTTP/1.1 103 Early Hints\r\nLink: </>\r\n\r\n"
+            + count_of(2),
         )
         self.assertEqual([proxy.client.count(), proxy.client.count()], [1, 2])
         self.assertEqual(len(proxy.connections), 1)
@@ -61,13 +64,16 @@ class Connections(WithClient):
                 sent.append(request.wfile.write(b"v" * (1 << 20)))
 
         sent = []
-        endpoints = [Proxy(self, None, flood).address, self.serve(count_of(1)).address]
+        endpoints = [
+            Proxy(self, None, flood).address,
+            self.serve(count_of(0), count_of(1)).address,
+        ]
         self.assertEqual(self.connect(endpoints, timeout=LONG).count(), 1)
         self.assertLess(len(sent), 64)
 
     def test_a_kept_connection_has_the_time_limit_of_its_present_request(self):
         def rule(request, forward):
-            if request.path.startswith("/api/count"):
+            if request.path.startswith(("/livez", "/api/count")):
                 return 200, {}, b'{"count":1}'
             ended.wait()
 

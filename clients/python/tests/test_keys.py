@@ -165,6 +165,8 @@ class Keys(WithClient):
 
     def test_a_write_is_in_doubt_if_its_node_dies_before_it_responds(self):
         def die(request, forward):
+            if request.command == "GET":
+                return forward()
             proxy.shutdown()
             proxy.socket.shutdown(socket.SHUT_RDWR)  # Refuses, but keeps the port.
 

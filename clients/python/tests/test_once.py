@@ -6,7 +6,7 @@ from unittest import mock
 
 from aspen_client import HistoryGone, Unavailable
 from both_clients import WithAsyncClient, WithClient
-from servers import LONG, Proxy, empty_node, skip_with_previous_release, until
+from servers import LONG, Proxy, empty_node, until
 
 FEW_RECORDS = 16
 FORGOTTEN = 410, {}, b'{"error": {"code": "unconfirmed", "message": "forgotten"}}'
@@ -16,7 +16,6 @@ class Once(WithClient):
     def setUp(self):
         self.node = empty_node(self, records=FEW_RECORDS)
         self.client = self.node.client
-        skip_with_previous_release(self, self.node)
 
     def lose_first_response(self, other_writes):
         def rule(request, forward):

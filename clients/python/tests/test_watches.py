@@ -80,6 +80,19 @@ class Watches(WithClient):
             self.assertEqual(next(copies), {"p/new": "2"})
         self.assertEqual(list(copies), [])
 
+    def test_a_renewal_is_no_change_for_a_mirror(self):
+        def rule(request, forward):
+            polls.append(request.path)
+            return forward()
+
+        polls = []
+        self.client.put("k", "same")
+        with Proxy(self, self.node, rule).client.mirror() as mirror:
+            seen = mirror.current
+            index = self.client.put("k", "same", ttl=600)
+            until(lambda: f"after={index}&" in polls[-1])
+            self.assertIs(mirror.current, seen)
+
     def test_a_mirror_reports_an_outage_long_before_its_time_limit(self):
         client = self.connect(self.node.address, timeout=100 * LONG)
         with client.mirror() as mirror, self.assertLogs("aspen_client"):

@@ -88,6 +88,7 @@ impl Error {
                 409 => ErrorKind::Conflict,
                 410 if code == UNCONFIRMED => ErrorKind::Unavailable,
                 410 => ErrorKind::HistoryGone,
+                421 => ErrorKind::Configuration,
                 408 | 429 | 502..=504 => ErrorKind::Unavailable,
                 _ => ErrorKind::Other,
             },

@@ -81,12 +81,18 @@ impl Client {
         Ok(self.timed().get::<Count>(&target)?.body.count)
     }
 
-    pub(crate) fn page(&self, prefix: &str, after: Option<&str>) -> Result<Answer<Page>, Error> {
+    pub(crate) fn page(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        run: Option<&str>,
+    ) -> Result<Answer<Page>, Error> {
         let mut target = format!("/api/kv?limit={PAGE_KEYS}&prefix={}", encoded(prefix));
         if let Some(after) = after {
             target += &format!("&after={}", encoded(after));
         }
-        self.timed().get(&self.with_consistency(target))
+        self.timed()
+            .get_from_run(&self.with_consistency(target), run)
     }
 }
 
@@ -95,7 +101,7 @@ impl Iterator for List {
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.pairs.as_slice().is_empty() && std::mem::take(&mut self.has_more_pages) {
-            let page = match self.client.page(&self.prefix, self.after.as_deref()) {
+            let page = match self.client.page(&self.prefix, self.after.as_deref(), None) {
                 Ok(response) => response.body,
                 Err(error) => return Some(Err(error)),
             };

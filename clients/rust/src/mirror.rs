@@ -22,7 +22,7 @@ pub struct Snapshot {
 
 /// A local copy of the keys with a prefix. It advances only while you poll it or iterate over it.
 ///
-/// As an iterator, a mirror first yields the present keys, then blocks until they are written again, and
+/// As an iterator, a mirror first yields the present keys, then blocks until they change, and
 /// never ends. Several writes may arrive as one snapshot. The mirror reads all keys again if the nodes no
 /// longer have the changes that it needs, as after a restore. It also does after a lost connection or a node's
 /// restart, because the node may have come back with older data. After an error, you can go on using it.
@@ -92,8 +92,10 @@ impl Mirror {
         let (mut values, mut after) = (BTreeMap::new(), None::<String>);
         let (mut oldest, mut newest) = (u64::MAX, 0);
         let mut interruptions = None;
+        let mut run = None;
         loop {
-            let page = client.page(prefix, after.as_deref())?;
+            let page = client.page(prefix, after.as_deref(), run.as_deref())?;
+            run = page.run.filter(|_| client.is_stale);
             interruptions.get_or_insert_with(|| client.timed().interruptions());
             let index = page.index.ok_or_else(|| {
                 let reason = "a listing has no Aspen-Index header; does a proxy remove it?";
@@ -151,14 +153,11 @@ impl Mirror {
 
     fn advance(&mut self, wait: Duration) -> Result<(), Error> {
         match self.watch.fill(wait, Outage::Report) {
-            Err(error) if error.kind == ErrorKind::HistoryGone => {
-                *self = self.client.mirror(&self.prefix)?;
-            }
-            Err(error) => return Err(error),
+            Err(error) if error.kind != ErrorKind::HistoryGone => return Err(error),
             Ok(()) if self.interruptions == self.client.timed().interruptions() => {
                 self.apply_pending();
             }
-            Ok(()) => {
+            _ => {
                 // These changes may belong to other data than the mirror's.
                 self.watch.pending.clear();
                 let mut again = self.client.mirror(&self.prefix)?;
@@ -169,15 +168,18 @@ impl Mirror {
         Ok(())
     }
 
+    /// A renewal is no change.
     fn apply_pending(&mut self) {
-        for event in self.watch.pending.drain(..) {
-            let values = Arc::make_mut(&mut self.current.values);
-            for Change { key, value } in event.changes {
-                match value {
-                    Some(value) => values.insert(key, value),
-                    None => values.remove(&key),
-                };
+        let changes = self.watch.pending.drain(..).flat_map(|event| event.changes);
+        for Change { key, value } in changes {
+            if self.current.values.get(&key) == value.as_ref() {
+                continue;
             }
+            let values = Arc::make_mut(&mut self.current.values);
+            match value {
+                Some(value) => values.insert(key, value),
+                None => values.remove(&key),
+            };
             self.is_new = true;
         }
         self.current.index = self.watch.index();
@@ -189,7 +191,7 @@ impl Mirror {
         &self.current
     }
 
-    /// The next snapshot, or `None` if no key is written within `wait`. It waits as [`Watch::poll`] does.
+    /// The next snapshot, or `None` if no key changes within `wait`. It waits as [`Watch::poll`] does.
     pub fn poll(&mut self, wait: Duration) -> Result<Option<Snapshot>, Error> {
         let began = Instant::now();
         while !self.is_new {

@@ -3,11 +3,10 @@
 //! The position advances only with a complete response, and a node never splits a write over two
 //! responses. So a failure causes neither a gap nor a duplicate.
 //!
-//! A node whose disk is put back uses its indexes again, for other writes. So after an interruption,
-//! a watch asks once more for the last write that it has fetched, and for what has followed it.
-//!
-//! That check is impossible if the watch has had no change since its start, or if the node's history no
-//! longer reaches back to its last change.
+//! A node whose disk is put back uses its indexes again, for other writes. So each poll names the run of
+//! the node that has reported its index, and a single node checks that its data continues from there.
+//! Members cannot check that. So after an interruption, a watch also asks once more for the last write that
+//! it has fetched, and for what has followed it.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 
 use crate::internal::connection::{Outage, Retries};
-use crate::internal::request::{HttpRequest, WATCH_PATH, encoded};
+use crate::internal::request::{Answer, HttpRequest, WATCH_PATH, encoded};
 use crate::internal::retry::PAUSE;
 use crate::{Client, Error, ErrorKind};
 
@@ -57,6 +56,8 @@ pub struct Watch {
     target: String,
     /// All writes up to this index are returned or `pending`.
     fetched: u64,
+    /// The `Aspen-Run` of the last response.
+    run: Option<String>,
     pub(crate) pending: VecDeque<Event>,
     has_failed: bool,
     /// After this index, the watch has fetched at most one write.
@@ -107,6 +108,7 @@ impl Watch {
             client: client.clone(),
             target: format!("{WATCH_PATH}?{filter}={}", encoded(text)),
             fetched: 0,
+            run: None,
             pending: VecDeque::new(),
             has_failed: false,
             recheck_after: 0,
@@ -118,12 +120,17 @@ impl Watch {
 
     fn starting_now(self) -> Result<Self, Error> {
         let target = format!("{}&wait=0", self.target);
-        let now: Changes = self.client.timed().get(&target)?.body;
-        Ok(self.after(now.index))
+        let now = self.client.timed().get::<Changes>(&target)?;
+        let mut watch = self.after(now.body.index);
+        watch.run = now.run;
+        Ok(watch)
     }
 
     /// Continues with the writes after `index`, such as that of a [`Snapshot`](crate::Snapshot).
     pub fn after(mut self, index: u64) -> Self {
+        if index != self.fetched || self.has_failed {
+            self.run = None;
+        }
         self.fetched = index;
         (self.recheck_after, self.last_write, self.replaced) = (index, None, None);
         self.pending.clear();
@@ -169,14 +176,18 @@ impl Watch {
         Ok(())
     }
 
-    fn ask(&self, after: u64, wait: Duration, outage: Outage) -> Result<Changes, Error> {
+    fn ask(&self, after: u64, wait: Duration, outage: Outage) -> Result<Answer<Changes>, Error> {
         let target = format!("{}&after={after}&wait={}", self.target, wait.as_secs());
         let retries = Retries {
             outage,
             ..Retries::default()
         };
         let connection = self.client.timed_with_extra(wait);
-        Ok(connection.ask(HttpRequest::get(&target), retries)?.body)
+        let request = HttpRequest {
+            run: self.run.as_deref(),
+            ..HttpRequest::get(&target)
+        };
+        connection.ask(request, retries)
     }
 
     /// Whether a node has other writes up to `fetched` than this watch has got. A node that lacks the
@@ -187,7 +198,7 @@ impl Watch {
         }
         let mut again = match self.ask(self.recheck_after, Duration::ZERO, outage) {
             Err(error) if error.kind == ErrorKind::HistoryGone => return Ok(false),
-            again => again?,
+            again => again?.body,
         };
         again.changes.retain(|change| change.index <= self.fetched);
         Ok(again.index > self.recheck_after && digest(&again.changes) != self.last_write)
@@ -201,7 +212,8 @@ impl Watch {
             return Ok(None);
         }
         self.interruptions = interruptions;
-        Ok(Some(next))
+        self.run = next.run;
+        Ok(Some(next.body))
     }
 
     fn fetch(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {

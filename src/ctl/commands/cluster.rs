@@ -114,11 +114,8 @@ pub(crate) fn add_member(
 }
 
 pub(crate) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool, CtlError> {
-    let request = HttpRequest {
-        method: "DELETE",
-        target: &format!("/admin/members/{id}"),
-        body: None,
-    };
+    let target = format!("/admin/members/{id}");
+    let request = HttpRequest::new("DELETE", &target, None);
     match client.request(request) {
         // An earlier attempt may have removed the member, and its response may have been lost.
         Err(CtlError::Refused { code, .. }) if code == "no_such_member" => {

@@ -71,11 +71,7 @@ fn delete_all(
             }
             // The node logs the prefix with the first batch, so even an interrupted command leaves its line.
             if std::mem::take(&mut is_first) {
-                match delete(&format!("/api/kv?prefix={}", encoded(prefix)), &keys) {
-                    // A node of 1.0.0 does not know the parameter.
-                    Err(error) if error.has_code("bad_request") => {}
-                    done => return done,
-                }
+                return delete(&format!("/api/kv?prefix={}", encoded(prefix)), &keys);
             }
             let bytes = keys.iter().map(String::len).sum();
             pipeline.start(bytes, move || delete("/api/kv", &keys))

@@ -323,11 +323,8 @@ pub(crate) fn delete(
         return delete_prefix::run(client, prefix, options.yes, json);
     }
     let key = options.key.as_deref().unwrap_or_default();
-    let request = HttpRequest {
-        method: "DELETE",
-        target: &key_path(key),
-        body: None,
-    };
+    let target = key_path(key);
+    let request = HttpRequest::new("DELETE", &target, None);
     let expected = expected_value(options.expect.as_deref(), options.expect_file.as_deref())?;
     let removed = match &expected {
         Some(value) => delete_if(client, key, value),

@@ -4,9 +4,9 @@
 //! brings those to its index. So all pairs are of the moment of the last page, the node holds no
 //! transaction open, and its history of changes must last only from one page to the next.
 //!
-//! A node of 1.0.0 does not tell the TTL of a change. Any request may end up at such a node, so each
-//! falls back by itself.
+//! All pages of a stale listing come from one node, as long as that node runs.
 
+use std::cell::RefCell;
 use std::io;
 use std::path::Path;
 use std::thread::sleep;
@@ -14,9 +14,8 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::ctl::connection::client::{Client, HttpRequest, encoded, key_path};
+use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
-use crate::ctl::output;
 use crate::protocol::api::responses::{KeyCount, KeyPage, KeyValue, Page};
 use crate::protocol::api::watch::{self, Changes};
 use crate::sqlite::pair_spool::PairSpool;
@@ -27,13 +26,14 @@ const PAGE_KEYS: usize = 1000;
 const ATTEMPTS: usize = 5;
 /// The pause before a node that has yet to apply an entry is asked again.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
-/// Marks a pair whose TTL the watch has not told. No key has this TTL.
-const UNKNOWN_TTL: Option<u32> = Some(0);
 
 pub(super) struct Listing<'a> {
     client: &'a Client,
     prefix: &'a str,
     query: String,
+    is_stale: bool,
+    /// The run of the node that has sent the last page, if the listing is stale.
+    run: RefCell<Option<String>>,
 }
 
 /// What a listing reads of each key. The other fields of its pairs mean nothing.
@@ -55,6 +55,8 @@ impl<'a> Listing<'a> {
             client,
             prefix,
             query,
+            is_stale: stale,
+            run: RefCell::default(),
         }
     }
 
@@ -65,7 +67,7 @@ impl<'a> Listing<'a> {
         fields: Fields,
         dir: &Path,
         bar: &ProgressBar,
-        mut take: impl FnMut(KeyValue<'_>) -> Result<(), CtlError>,
+        take: impl FnMut(KeyValue<'_>) -> Result<(), CtlError>,
     ) -> Result<(), CtlError> {
         let failed = CtlError::file("keep the keys in a temporary file in", dir);
         for _ in 0..ATTEMPTS {
@@ -73,12 +75,7 @@ impl<'a> Listing<'a> {
             bar.reset();
             if self.fill(&spool, fields, bar, failed)? {
                 bar.finish_and_clear();
-                return spool.for_each(failed, |mut pair| {
-                    if pair.ttl == UNKNOWN_TTL && fields == Fields::All {
-                        pair.ttl = self.present_ttl(&pair.key)?;
-                    }
-                    take(pair)
-                });
+                return spool.for_each(failed, take);
             }
         }
         Err(CtlError::Transient(format!(
@@ -133,39 +130,16 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// The response may end before `until`, or from an older node after it. Returns `None` if the cluster
-    /// does not have these changes.
+    /// The response may end before `until`. Returns `None` if the cluster does not have these changes.
     fn changes_between(&self, after: u64, until: u64) -> Result<Option<Changes>, CtlError> {
         let prefix = encoded(self.prefix);
-        let target = format!("{}?prefix={prefix}&after={after}&wait=0", watch::PATH);
-        let request = |target: &str| self.client.request::<Changes>(HttpRequest::get(target));
-        let changes = match request(&format!("{target}&until={until}")) {
-            Err(error) if error.has_code("bad_request") => request(&target).map(|mut untold| {
-                untold
-                    .changes
-                    .iter_mut()
-                    .for_each(|it| it.ttl = UNKNOWN_TTL);
-                untold
-            }),
-            changes => changes,
-        };
-        match changes {
+        let target = format!(
+            "{}?prefix={prefix}&after={after}&until={until}",
+            watch::PATH
+        );
+        match self.client.request(HttpRequest::get(&target)) {
             Err(error) if error.has_code("history_gone") => Ok(None),
             changes => changes.map(Some),
-        }
-    }
-
-    fn present_ttl(&self, key: &str) -> Result<Option<u32>, CtlError> {
-        match self.client.request(HttpRequest::get(&key_path(key))) {
-            Ok(KeyValue { ttl, .. }) => Ok(ttl),
-            Err(error) if error.has_code("key_not_found") => {
-                output::stderr_line(&format!(
-                    "aspenctl: warning: {key:?} is listed without a TTL, but may have had one: the key \
-                     is gone by now, and a node before 1.1.0 does not tell the TTL of a change"
-                ));
-                Ok(None)
-            }
-            Err(error) => Err(error),
         }
     }
 
@@ -207,7 +181,11 @@ impl<'a> Listing<'a> {
         if let Some(after) = after {
             target += &format!("&after={}", encoded(after));
         }
-        self.client.request(HttpRequest::get(&target))
+        let (page, run) = self
+            .client
+            .get_from_run(&target, self.run.take().as_deref())?;
+        self.run.replace(run.filter(|_| self.is_stale));
+        Ok(page)
     }
 }
 

@@ -139,10 +139,7 @@ impl Client {
             1 => Wait::Normal,
             _ => Wait::Brief,
         };
-        let responses = self
-            .endpoints()
-            .iter()
-            .zip(self.connection.roll_call(wait)?);
+        let responses = self.endpoints().iter().zip(self.connection.statuses(wait)?);
         let statuses = responses.map(|(endpoint, response)| {
             serde_json::from_value(response?).map_err(|source| CtlError::InvalidResponse {
                 endpoint: endpoint.clone(),
@@ -159,7 +156,7 @@ impl Client {
             return Ok((self.endpoints().to_vec(), Vec::new()));
         }
         let (mut responding, mut failures) = (Vec::new(), Vec::new());
-        let responses = self.connection.roll_call(Wait::Brief)?;
+        let responses = self.connection.statuses(Wait::Brief)?;
         for (endpoint, response) in self.endpoints().iter().zip(responses) {
             match response {
                 Err(error) if error.is_retryable() => failures.push(error.into()),
@@ -244,6 +241,16 @@ impl Client {
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         Ok(self.connection.ask(request, Retries::default())?.body)
+    }
+
+    /// See [`Connection::get_from_run`]. Also returns the run that has responded.
+    pub(crate) fn get_from_run<T: DeserializeOwned>(
+        &self,
+        target: &str,
+        run: Option<&str>,
+    ) -> Result<(T, Option<String>), CtlError> {
+        let answer = self.connection.get_from_run(target, run)?;
+        Ok((answer.body, answer.run))
     }
 
     /// Like `request`, and also outlasts a time in which no node answers, as in a restart.

@@ -207,12 +207,15 @@ fn count_refusal(error: &hyper::Error) {
 /// Admits and routes a request, and tracks the bodies of the request and the response.
 fn respond(
     mut request: Request<Incoming>,
-    socket: Option<ClientSocket>,
+    mut socket: Option<ClientSocket>,
     mut router: Router,
     guard: Arc<RequestGuard>,
     activity: SharedActivity,
     timeouts: Timeouts,
 ) -> impl Future<Output = Result<Response<ResponseBody>, !>> + use<> {
+    if let Some(socket) = &mut socket {
+        socket.has_stalled = activity.lock().has_stalled;
+    }
     let arrival = Arrival::on(socket, request.headers());
     let has_no_body = request.body().is_end_stream();
     activity.lock().begin_request(has_no_body);

@@ -137,7 +137,7 @@ impl ConnectionHandler {
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         let Some(tls) = self.access.tls() else {
-            let socket = Some(ClientSocket::Plain(descriptor));
+            let socket = Some(ClientSocket::accepted(descriptor, false));
             return drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
         };
         let handshake = tls.acceptor().accept(stream);
@@ -161,7 +161,7 @@ impl ConnectionHandler {
                 }
             },
         };
-        let socket = Some(ClientSocket::Tls(descriptor));
+        let socket = Some(ClientSocket::accepted(descriptor, true));
         drive(stream, socket, router, guard, timeouts, self.turns, stop).await;
     }
 }

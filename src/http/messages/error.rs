@@ -93,6 +93,7 @@ codes! {
     HeadTooLarge = REQUEST_HEADER_FIELDS_TOO_LARGE "head_too_large" "The request's line and headers are too large.";
     NotJson = UNSUPPORTED_MEDIA_TYPE "unsupported_media_type" "The body is not declared as application/json.";
     Compressed = UNSUPPORTED_MEDIA_TYPE "unsupported_encoding" "The body has a Content-Encoding: send it uncompressed.";
+    OtherCluster = MISDIRECTED_REQUEST "other_cluster" "The node is in another cluster than the request's Aspen-Cluster names; nothing was done.";
     IdempotencyKeyReused = UNPROCESSABLE_ENTITY "idempotency_key_reused" "Another request was sent with the same Idempotency-Key; nothing was done.";
     Busy = TOO_MANY_REQUESTS "busy" "The node already runs the maximum number of such operations.";
     Storage = INTERNAL_SERVER_ERROR "storage_failed" "The state machine failed; the reason is in the node's log messages.";

@@ -506,6 +506,12 @@ pub fn verbose(query: Option<&str>) -> Result<bool, ApiError> {
     flag("verbose", verbose.as_deref())
 }
 
+/// The flag `failed` of a backup.
+pub(crate) fn failed(query: Option<&str>) -> Result<bool, ApiError> {
+    let [failed] = parameters(query, ["failed"])?;
+    flag("failed", failed.as_deref())
+}
+
 /// The flag `accept` of a scrub.
 pub(crate) fn accept(query: Option<&str>) -> Result<bool, ApiError> {
     let [accept] = parameters(query, ["accept"])?;

@@ -10,6 +10,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::MethodRouter;
 
+use super::origin_headers::OriginHeaders;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::Shedding;
@@ -47,11 +48,15 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     let (in_flight, too_many) = admission.app.limits().enter();
     // Watchers have their own limit, and must not use up this one.
     let _in_flight = (request.uri().path() != watch::PATH).then_some(in_flight);
-    let response = if too_many && admission.shedding == Shedding::Applies {
+    let origin = OriginHeaders::of(&admission.app);
+    let mut response = if too_many && admission.shedding == Shedding::Applies {
         refusal_for(request.uri().path(), ApiError::overloaded())
+    } else if let Err(refusal) = origin.require_same_cluster(request.headers()) {
+        refusal_for(request.uri().path(), refusal)
     } else {
         next.run(request).await
     };
+    origin.add_to(response.headers_mut());
     admission
         .series
         .record_response(method, response.status(), began.elapsed());

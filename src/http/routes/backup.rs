@@ -9,22 +9,24 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::State;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use http_body::{Frame, SizeHint};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
 
-use super::openapi::{CommonErrors, StorageErrors};
+use super::openapi::{QueryErrors, StorageErrors};
 use crate::http::AppState;
 use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::ApiError;
+use crate::http::messages::input;
 use crate::os::blocking_pool::{DropInBackground, blocking};
 use crate::raft::RequestError;
 use crate::telemetry::{counters, events, milliseconds};
@@ -70,6 +72,7 @@ pub(crate) async fn backup(
     let slot = app.limits().backup_slot()?;
     let node_id = app.status().await?.node_id;
     let began = Instant::now();
+    let room = node.take_room_for_backup();
     let backup = node.make_backup().await.inspect_err(|error| {
         let is_refusal = matches!(error, RequestError::NoMember(_) | RequestError::Corrupt(_));
         if is_refusal || error.waits_for_switch() {
@@ -87,6 +90,7 @@ pub(crate) async fn backup(
         began,
         applied,
         _slot: slot,
+        _room: room,
     };
     let body = Body::new(Stream::spawn(backup.file, backup.length, transfer));
     let mut response = build_response::with_type(StatusCode::OK, SQLITE, body);
@@ -114,12 +118,22 @@ pub(crate) struct Kept {
 /// Records that a backup of this node was verified and kept. A metric shows the time of the newest
 /// such backup.
 #[utoipa::path(post, path = "/admin/backup", tag = "storage",
-    responses((status = 200, description = "The backup is recorded", body = Kept), CommonErrors))]
-pub(super) async fn kept(State(app): State<AppState>) -> Result<Response, ApiError> {
+    params(("failed" = Option<bool>, Query, description = "The backup is kept, but a later step has failed, such as its copy to another machine. It counts as a failure")),
+    responses((status = 200, description = "The backup is recorded", body = Kept), QueryErrors))]
+pub(super) async fn kept(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let has_failed = input::failed(uri.query())?;
     let node = app.node()?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let kept_at = now.unwrap_or_default().as_secs();
-    node.note_backup(kept_at).await;
+    if has_failed {
+        counters::BACKUPS_FAILED.inc();
+        tracing::warn!(
+            target: "aspen::http::backup",
+            MESSAGE_ID = events::BACKUP_FAILED,
+            "A backup was made, but its client reports that a later step has failed, such as its hook"
+        );
+    }
+    node.note_backup((!has_failed).then_some(kept_at)).await;
     Ok(build_response::json(StatusCode::OK, &Kept { kept_at }))
 }
 
@@ -177,6 +191,7 @@ struct BackupTransfer {
     began: Instant,
     applied: Option<u64>,
     _slot: Share,
+    _room: Arc<()>,
 }
 
 impl BackupTransfer {
@@ -255,6 +270,7 @@ mod tests {
             began: Instant::now(),
             applied: None,
             _slot: slot,
+            _room: Arc::default(),
         }
     }
 

@@ -157,7 +157,8 @@ pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiE
     params(("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
     responses(
         (status = 200, description = "The process answers", body = Live,
-            headers(("Aspen-Index" = u64, description = "While the node serves: the last entry that it has applied, for `Idempotency-After`")),
+            headers(("Aspen-Index" = u64, description = "While the node serves: the last entry that it has applied, for `Idempotency-After`"),
+                ("Aspen-Behind" = String, description = "Present if the node has no contact with a quorum, or lags, so that other nodes may have a much newer index")),
             example = json!({"status": "live"})),
         PublicQueryErrors,
     ))]
@@ -177,9 +178,14 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
         files,
     };
     let mut response = build_response::json(StatusCode::OK, &live);
-    if let Some(applied) = app.node().ok().and_then(|node| node.last_applied()) {
+    if let Ok(node) = app.node()
+        && let Some(applied) = node.last_applied()
+    {
         let headers = response.headers_mut();
         headers.insert(ASPEN_INDEX, applied.index.into());
+        if node.may_be_behind() {
+            headers.insert("aspen-behind", header::HeaderValue::from_static("true"));
+        }
     }
     Ok(response)
 }

@@ -1,6 +1,5 @@
 //! `/api/kv/KEY`: one key.
 
-use std::sync::LazyLock;
 use std::time::Instant;
 
 use axum::extract::{Extension, Request, State};
@@ -31,16 +30,6 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The last entry that a read saw.
 pub(super) const ASPEN_INDEX: HeaderName = HeaderName::from_static("aspen-index");
-
-/// Differs for each start of a node. A client that follows keys cannot tell in another way that the
-/// node may have come back with older data.
-const ASPEN_RUN: HeaderName = HeaderName::from_static("aspen-run");
-
-pub(super) fn with_run(mut response: Response) -> Response {
-    static RUN: LazyLock<HeaderValue> = LazyLock::new(|| rand::random::<u64>().into());
-    response.headers_mut().insert(ASPEN_RUN, RUN.clone());
-    response
-}
 
 /// The value of a key.
 #[utoipa::path(get, path = "/api/kv/{*key}", tag = "keys",

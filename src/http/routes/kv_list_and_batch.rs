@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::kv::{
     ASPEN_INDEX, budgeted_response, build_write, conflict, idempotency_key, json_body_after_query,
-    mark_if_replayed, offload, submit, with_run,
+    mark_if_replayed, offload, submit,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
 use crate::http::AppState;
@@ -67,7 +67,7 @@ pub(super) async fn list(
     let page = Page { pairs, next, index };
     let mut response = budgeted_response(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
-    Ok(with_run(response))
+    Ok(response)
 }
 
 /// Sets and deletes keys, all or none. With `expect`, only if those keys hold those values.

@@ -261,6 +261,7 @@ const COMMON: &[Code] = &[
     Code::TooManyConnections,
     Code::Unauthorized,
     Code::Forbidden,
+    Code::OtherCluster,
     Code::Unavailable,
     Code::Overloaded,
 ];
@@ -269,8 +270,8 @@ failures! {
     COMMON;
     /// Errors of routes that have only the common errors.
     CommonErrors = ;
-    /// Errors of `/status`.
-    StatusErrors = BadRequest;
+    /// Errors of routes that take a query, and otherwise have only the common errors.
+    QueryErrors = BadRequest;
     /// Errors of a read of one key.
     ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of a read of a key that the body names.

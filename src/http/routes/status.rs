@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use tokio::time::timeout;
 
-use super::openapi::StatusErrors;
+use super::openapi::QueryErrors;
 use crate::http::AppState;
 use crate::http::app_state::VERSION;
 use crate::http::messages::error::ApiError;
@@ -26,7 +26,7 @@ const COUNT_TIME: Duration = Duration::from_secs(3);
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
     params(("keys" = Option<bool>, Query, description = "Also counts the keys, which reads all of them; without a value it means `true`")),
-    responses((status = 200, description = "The state of this node", body = responses::Status), StatusErrors))]
+    responses((status = 200, description = "The state of this node", body = responses::Status), QueryErrors))]
 pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = app.node()?;
     // First, because the count may find corruption.

@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
-use super::kv::{ASPEN_INDEX, with_run};
+use super::kv::ASPEN_INDEX;
 use super::openapi::WatchErrors;
 use super::watcher_slots;
 use crate::http::AppState;
@@ -27,6 +27,7 @@ use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::WatchQuery;
 use crate::http::messages::{build_response, event_stream, input};
+use crate::http::middleware::origin_headers::ASPEN_RUN;
 use crate::model::entry::Plain;
 use crate::protocol::api::watch::{ChangedKey, Changes};
 use crate::raft::{ChangeBatch, KeyChange, KeyFilter, Node, RequestError, Waiter, Watch};
@@ -53,6 +54,7 @@ const CHANGE_JSON_BYTES: usize = 64;
         ("until" = Option<u64>, Query, description = "To catch up: answer at once, with only the last change of each key up to this index, and with its `ttl`. Ask again while the `index` of the answer is lower", example = 1240),
         ("waited" = Option<u64>, Query, description = "To wait in the queue of the lock `key`: the milliseconds for which the client has waited so far. The answer comes within 5 s, and has a change only if it is this client's turn to try. Not with `after` or `until`", example = 0),
         ("refused" = Option<bool>, Query, description = "With `waited`: whether the client has had a turn, and got 409"),
+        ("Aspen-Run" = Option<String>, Header, description = "That of the response with the index `after`. A single node whose data has gone back since then responds with 410", example = "2-7310"),
     ),
     responses(
         (status = 200, description = "The next changes; none if the time is over or the node stops", body = Changes,
@@ -67,7 +69,7 @@ pub(super) async fn watch(
     headers: HeaderMap,
 ) -> Response {
     let begun = begin(app, caller, &uri, &headers).await;
-    with_run(begun.unwrap_or_else(|error| event_stream::refusal(&uri, &headers, error)))
+    begun.unwrap_or_else(|error| event_stream::refusal(&uri, &headers, error))
 }
 
 async fn begin(
@@ -86,7 +88,16 @@ async fn begin(
     } = input::watch(uri.query(), headers)?;
     let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
     caller.require(Permission::Read(&prefix))?;
-    let place = watcher_slots::take()?;
+    let run = headers.get(ASPEN_RUN).and_then(|run| run.to_str().ok());
+    if run
+        .zip(after)
+        .is_some_and(|(run, after)| node.has_gone_back(run, after))
+    {
+        let message = "this node has gone back to older data; read the keys again";
+        return Err(ApiError::new(Code::HistoryGone, message));
+    }
+    // Catching up is part of a listing, and does not wait.
+    let place = until.is_none().then(watcher_slots::take).transpose()?;
     if let Some(waiter) = waiter {
         if event_stream::is_wanted(headers) {
             return Err(ApiError::bad_request("waited cannot be used in a stream"));
@@ -124,8 +135,10 @@ async fn turn(
     waiter: Waiter,
     wait: Duration,
 ) -> Result<Response, ApiError> {
-    let give_up = give_up(app, wait.min(HEARTBEAT));
-    let has_turn = node.wait_for_turn(&key, waiter, give_up).await?;
+    let has_turn = tokio::select! {
+        has_turn = node.wait_for_turn(key.clone(), waiter, wait.min(HEARTBEAT)) => has_turn?,
+        () = app.until_stopping() => false,
+    };
     if !has_turn {
         require_contact(app, node).await?;
     }
@@ -167,7 +180,7 @@ struct Watcher {
     /// What the caller must be allowed to read, for as long as the watch lasts.
     prefix: String,
     watch: Watch,
-    place: CountGuard,
+    place: Option<CountGuard>,
 }
 
 impl Watcher {

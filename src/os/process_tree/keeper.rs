@@ -30,7 +30,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::{Pid, setsid};
 
-use super::descendants;
+use super::descendants::descendants;
 use crate::os::exit::Exit;
 
 /// The `argv[0]` that makes this program a keeper.
@@ -161,7 +161,7 @@ fn keep(mut socket: &UnixStream, mut command: Command) -> io::Result<()> {
             // No child is left.
             -1 => return Ok(()),
             0 if is_killing => {
-                for process in descendants(Pid::this(), &[]) {
+                for process in descendants(&[]) {
                     let _ = kill(process.id, Signal::SIGKILL);
                 }
                 sleep(KILL_INTERVAL);

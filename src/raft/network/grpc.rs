@@ -40,6 +40,8 @@ pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
 /// Asks for a member's progress, with one response. The request is a flag that says whether the report
 /// should also list the voters that the member reaches.
 pub(crate) const REPORT: &str = "/aspen.Peer/Report";
+/// Waits in the leader's queue of a lock, with one response: see `router::lock_turn`.
+pub(crate) const TURN: &str = "/aspen.Peer/Turn";
 /// The stream of empty messages with which both ends report that data arrives: see `keep_alive`.
 pub(crate) const RECEIPTS: &str = "/aspen.Peer/Receipts";
 

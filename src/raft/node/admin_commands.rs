@@ -126,11 +126,17 @@ impl Node {
         }
     }
 
+    /// See [`SpaceAccount::begin_backup`](crate::store::disk_reserve::SpaceAccount::begin_backup).
+    pub(crate) fn take_room_for_backup(&self) -> std::sync::Arc<()> {
+        self.0.context.space.begin_backup()
+    }
+
     /// Records that a backup of this node was verified and stored. `at` is the time, in seconds
-    /// since 1970. The record survives a restart.
-    pub(crate) async fn note_backup(&self, at: u64) {
-        counters::LAST_BACKUP.set(at);
+    /// since 1970, unless the backup counts as failed. The record survives a restart.
+    pub(crate) async fn note_backup(&self, at: Option<u64>) {
         self.0.backup_reach.note_kept(&self.0.context.log);
+        let Some(at) = at else { return };
+        counters::LAST_BACKUP.set(at);
         let (sender, recorded) = oneshot::channel();
         let done = Box::new(move |_: std::io::Result<()>| {
             // The receiver is gone after the timeout.

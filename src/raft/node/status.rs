@@ -154,6 +154,23 @@ impl Node {
         Some(keys)
     }
 
+    /// The ID of the cluster for which this node answers: none while it is fenced.
+    pub(crate) fn served_cluster(&self) -> Option<String> {
+        let cluster = &self.0.context.peers.local().cluster;
+        cluster.agreed_id().filter(|_| cluster.fenced().is_none())
+    }
+
+    /// Whether the cluster may have come much further than this node.
+    pub(crate) fn may_be_behind(&self) -> bool {
+        let node = &self.0;
+        let metrics = node.context.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let local = node.context.peers.local();
+        let timeout = node.options.election_timeout;
+        leadership_transfer::known_leader(&metrics, local, timeout).is_none()
+            || node.lag.behind().is_some()
+    }
+
     /// The last entry that member `id` is known to have. Only the leader knows it.
     pub(crate) fn last_replicated(&self, id: u64) -> Option<LogId> {
         let metrics = self.0.context.raft.metrics();

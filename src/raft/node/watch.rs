@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Node;
 use crate::raft::router::Confirmation;
+use crate::raft::router::lock_turn::TurnRequest;
 use crate::raft::watch::history::{HistoryFloor, WatchCursor};
 use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError, Waiter};
 
@@ -37,6 +38,30 @@ pub struct Watch {
 }
 
 impl Node {
+    /// Differs for each start of a node.
+    pub(crate) fn run_id(&self) -> String {
+        let local = self.0.context.peers.local();
+        format!("{}-{}", local.id(), local.process().short_session())
+    }
+
+    /// Whether this node's data has gone back since its `run` reported `index`, as when its disk was put back
+    /// to a snapshot. Only a single node can tell: a member gets its entries again, or is refused.
+    pub(crate) fn has_gone_back(&self, run: &str, index: u64) -> bool {
+        let local = self.0.context.peers.local();
+        let own = run.strip_prefix(&format!("{}-", local.id()));
+        let Some(mark) = own.and_then(|mark| mark.parse::<u64>().ok()) else {
+            return false;
+        };
+        let mut reached = u64::MAX;
+        for &(earlier, began_at) in &local.runs {
+            if earlier == mark && index <= reached {
+                return false;
+            }
+            reached = began_at;
+        }
+        local.cluster.member_ids() == [local.id()]
+    }
+
     /// Watches the changes after the entry at `after`, or from now on.
     ///
     /// # Errors
@@ -62,25 +87,16 @@ impl Node {
         Ok(Watch { node, cursor })
     }
 
-    /// Waits in the queue of the lock `key`. Returns whether the client has its turn before `give_up`
-    /// resolves.
+    /// Waits in the queue of the lock `key`. Returns whether the client has its turn within `wait`.
     pub(crate) async fn wait_for_turn(
         &self,
-        key: &str,
+        key: String,
         waiter: Waiter,
-        give_up: impl Future<Output = ()>,
+        wait: Duration,
     ) -> Result<bool, RequestError> {
         self.require_servable(Consistency::Linearizable)?;
-        let queues = &self.0.context.history.lock_queues;
-        let place = queues.join(key, waiter);
-        let found = self.read_key(key.to_owned(), Consistency::Stale).await?;
-        queues.observe(key, found.index, found.value.is_some());
-        drop(found);
-        Ok(tokio::select! {
-            biased;
-            has_turn = place.turn() => has_turn,
-            () = give_up => false,
-        })
+        let request = TurnRequest { key, waiter, wait };
+        Ok(self.0.router.wait_for_turn(request).await)
     }
 
     /// Fails if this node is cut off from its cluster or removed. Without this check, a watcher could not

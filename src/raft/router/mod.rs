@@ -11,6 +11,7 @@
 //! - `feature_level`: raises the cluster's feature level when a write first needs it.
 //! - `read_batcher`: groups reads of single keys.
 //! - `read_index`: finds the entry that has to be applied before a read.
+//! - `lock_turn`: asks the leader whose turn it is to take a lock.
 //! - `forward_command`: has the leader carry out the commands of operators.
 //!
 //! A write is retried only if it certainly had no effect, or if it is idempotent.
@@ -38,6 +39,7 @@
 pub(crate) mod feature_level;
 mod forgotten;
 mod forward_command;
+pub(crate) mod lock_turn;
 pub(crate) mod read_batcher;
 mod read_index;
 pub(crate) mod requester;
@@ -104,6 +106,8 @@ pub(crate) struct Router {
     last_confirmed_round: Arc<Mutex<Option<Instant>>>,
     /// One permit for each round of [`Self::confirm_shared`] that may run at a time.
     shared_rounds: Arc<Semaphore>,
+    /// One permit for each client that may wait in the leader's queue of a lock.
+    forwarded_waiters: Arc<Semaphore>,
     /// How long this node, as the leader, last waited for a majority to confirm a read.
     round_trip: Arc<Mutex<Duration>>,
 }
@@ -125,6 +129,7 @@ impl Router {
             membership_change: Arc::default(),
             last_confirmed_round: Arc::default(),
             shared_rounds: Arc::new(Semaphore::new(MAX_SHARED_ROUNDS)),
+            forwarded_waiters: Arc::new(Semaphore::new(lock_turn::MAX_FORWARDED)),
             round_trip: Arc::default(),
         };
         // The batcher's task must end when the last `Router` of the callers is dropped. So

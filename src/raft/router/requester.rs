@@ -4,6 +4,9 @@
 //! request is *stale*, and must not be applied after those later writes. So a node asks
 //! [`Requester::is_stale`] whenever it is about to pass a write on, wherever that write has waited.
 //!
+//! `Idempotency-After` does not replace this check. It keeps a retry from being applied twice, but a first
+//! attempt that was abandoned has no record, and would be applied.
+//!
 //! A *pause* is a time in which this process stood still (`os::pauses`).
 //!
 //! A node cannot take back a write that it has sent to the leader. If the network delays that message, a
@@ -58,7 +61,9 @@ impl Requester {
             None | Some(ClientState::Waiting) => false,
             // A client may close its sending side along with the request, and still wait. But if the
             // kernel was paused too, the close of a client that gave up later looks the same.
-            Some(ClientState::DoneSending) => follows_short_pause,
+            Some(ClientState::DoneSending { since }) => {
+                follows_short_pause && since.until_now().has(Pause::Short, Duration::ZERO)
+            }
             Some(ClientState::Gone) => true,
         }
     }

@@ -34,7 +34,7 @@ use crate::raft::liveness::vote_lease::VoteLease;
 use crate::raft::membership::compare_settings::SettingsComparison;
 use crate::raft::network::grpc::{
     APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, RECEIPTS, REPORT, SETTINGS, SNAPSHOT,
-    TOKENS,
+    TOKENS, TURN,
 };
 use crate::raft::network::keep_alive::Receipts;
 use crate::raft::network::message_checks::implausible;
@@ -103,6 +103,7 @@ impl StreamingService<Bytes> for Rpc {
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
                 REPORT => return Ok(tonic::Response::new(service.report(messages).await?)),
+                TURN => return Ok(tonic::Response::new(service.turn(messages, closing).await?)),
                 RECEIPTS => {
                     let receipts = receipts.respond(messages, service.peers.traffic().clone());
                     return Ok(tonic::Response::new(receipts.take_until(closing).boxed()));
@@ -229,6 +230,20 @@ impl Service {
         let with_reach =
             decode(&question).map_err(|error| Status::invalid_argument(error.to_string()))?;
         single_response(&observe::respond(&self.router.context, with_reach).await)
+    }
+
+    async fn turn(
+        &self,
+        mut messages: Streaming<Bytes>,
+        closing: impl Future<Output = ()>,
+    ) -> Result<MessageStream, Status> {
+        let request = messages.message().await?.unwrap_or_default();
+        let request =
+            decode(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        single_response(&tokio::select! {
+            has_turn = self.router.wait_in_own_queue(&request) => has_turn,
+            () = closing => false,
+        })
     }
 
     /// Refuses the call if node `from` is not a member. The response has the log index of the

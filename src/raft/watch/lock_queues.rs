@@ -1,4 +1,5 @@
-//! The clients that wait on this node for a lock, and whose turn it is to try for it.
+//! The clients that wait for a lock, and whose turn it is to try for it. Usually all of them wait on the
+//! leader: see `router::lock_turn`.
 //!
 //! If all waiters tried at each release, the log would grow with the square of their number. So a node
 //! gives one *turn* for each release, to the client that has waited longest. A turn is only advice: the
@@ -8,14 +9,14 @@
 //! waited. So a client that dies or gives up leaves nothing behind, and one that goes to another node
 //! keeps its rank.
 //!
-//! The first waiters of all nodes race with each other, and with clients that ask for no turn. The fastest
+//! A waiter still races with clients that ask for no turn, and with the queues of other nodes. The fastest
 //! would win every time. But a loser's write is in the log, where every node sees it. After such a
 //! *refusal*, the nodes *yield* at the next release: a waiter that has not lost a race gets its turn late.
 //! A client that asks for no turn does not say whether it has lost. So some of those releases are a
 //! *draw*, in which the write of each such client is delayed by a random part of that time.
 //!
-//! Waiters are served in order only within one node. A waiter that needs longer to react than the nodes yield
-//! can be passed over for as long as others want the lock.
+//! A client that asks for no turn, and needs longer to react than the nodes yield, can be passed over for as
+//! long as others want the lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use tokio::time::{Instant, sleep_until};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::changes::KeyChange;
-use crate::model::entry::{Change, Outcome, Request};
+use crate::model::entry::{Outcome, Request};
 
 /// If the key is still vacant this long after a turn, the next waiter gets one.
 const TURN: Duration = Duration::from_secs(1);
@@ -43,7 +44,7 @@ const DRAW_ONE_IN: u64 = 4;
 const IDLE_QUEUES: usize = 1024;
 
 /// What a client says about its wait for a lock.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Waiter {
     pub(crate) waited: Duration,
     /// Whether it has had a turn, and found the lock taken.
@@ -216,14 +217,7 @@ impl LockQueues {
 
     /// When `request` may begin, if it is an attempt to take a lock during a draw.
     pub(crate) fn draw(&self, request: &Request) -> Option<Instant> {
-        let transaction = match request {
-            Change::Transaction(transaction) => transaction,
-            Change::Idempotent(once) => match &once.change {
-                Change::Transaction(transaction) => transaction,
-                _ => return None,
-            },
-            _ => return None,
-        };
+        let transaction = request.transaction()?;
         match (&transaction.expect[..], &transaction.set[..]) {
             ([(key, None)], [(_, holder, Some(_))]) => self.0.lock().by_key.get(key)?.draw(holder),
             _ => None,

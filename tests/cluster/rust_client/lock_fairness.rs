@@ -1,7 +1,7 @@
 //! A waiter gets a lock that others keep asking for.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::HOUR;
 use super::lock_queues::client_on;
+use crate::cluster::watch_and_lock::slow_relay;
 
 /// How long the plain client takes to react to a release.
 const REACTION: Duration = Duration::from_millis(20);
@@ -62,6 +63,36 @@ fn busy_waiters_on_the_leader_starve_neither_another_node_nor_a_plain_client() {
             assert!(lock.unwrap().is_some());
         }
         eventually("a turn for the plain client", || try_plainly(follower));
+    });
+}
+
+#[test(slow)]
+fn a_waiter_with_a_long_round_trip_does_not_starve() {
+    let cluster = Cluster::slow_to_elect(&["sqlite", "sqlite", "sqlite"]).started();
+    let leader = cluster.address(cluster.leader());
+    let distant = slow_relay(
+        cluster.address(cluster.followers()[0]),
+        Duration::from_millis(200),
+    );
+    let turns = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
+    scope(|threads| {
+        let _stop = OnDrop(|| is_over.store(true, Ordering::Relaxed));
+        for _ in 0..2 {
+            threads.spawn(|| {
+                let client = client_on(leader);
+                while !is_over.load(Ordering::Relaxed) {
+                    let _lock = client.lock("lock", HOUR).unwrap();
+                    turns.fetch_add(1, Ordering::Relaxed);
+                    sleep(HOLD);
+                }
+            });
+        }
+        eventually("busy waiters", || turns.load(Ordering::Relaxed) > 2);
+        for _ in 0..3 {
+            let lock = client_on(distant).try_lock_for("lock", HOUR, Duration::from_mins(1));
+            assert!(lock.unwrap().is_some());
+        }
     });
 }
 

@@ -1,5 +1,6 @@
 //! The crate `aspen-client`, through its public interface.
 
+mod endpoints;
 mod faults;
 mod host;
 mod lock_fairness;

@@ -7,8 +7,7 @@
 //! A write has an `Idempotency-Key`, so it is applied only once, however often it is sent. Its
 //! `Idempotency-After` lets the cluster refuse it if that key may be forgotten.
 //!
-//! Of several endpoints, each is asked for its cluster before it gets such a request. So a client
-//! does not fail over to another cluster.
+//! A client does not fail over to another cluster: see `endpoint_states`.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,10 +17,11 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use ureq::http::{HeaderMap, StatusCode};
 
 use super::cause::{Cause, Doubt};
 use super::endpoint_states::EndpointStates;
-use super::observed::{FRESH, Observed, index_in};
+use super::observed::{CLUSTER, FRESH, Observed, index_in, is_behind, text_in};
 use super::request::{
     Answer, BRIEF_TIMEOUT, HttpRequest, Idempotency, STALE, Sender, WATCH_PATH, Wait,
 };
@@ -35,10 +35,13 @@ const LARGE_WRITE_BYTES: usize = 256 << 10;
 /// A node's limit for the head of a request. A far longer URL cannot even be sent.
 const MAX_TARGET_BYTES: usize = 16 << 10;
 
+/// How often a load balancer is asked for a certain node. It has one of at most ten members.
+const TRIES_FOR_RUN: usize = 100;
+
 /// The request for a node's status.
 pub const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
 
-/// Its response has the node's index, and needs neither a token nor a leader.
+/// Its response has the node's cluster and index, and needs neither a token nor a leader.
 const LIVEZ: HttpRequest<'_> = HttpRequest::get("/livez");
 
 /// Whom a connection serves.
@@ -117,31 +120,65 @@ impl Connection {
         self.endpoint_states.lock().prefer(endpoint);
     }
 
-    /// Asks all endpoints for their status, side by side. Fails if they are of different clusters.
-    pub fn roll_call(&self, wait: Wait) -> Result<Vec<Result<Value, Error>>, Error> {
-        let responses: Vec<_> = scope(|scope| {
-            let threads = Vec::from_iter(self.endpoints.iter().map(|endpoint| {
-                Builder::new().spawn_scoped(scope, move || self.sender.ask(endpoint, STATUS, wait))
-            }));
+    fn side_by_side<T: Send>(
+        &self,
+        ask: impl Fn(&str) -> Result<T, Error> + Sync,
+    ) -> Vec<Result<T, Error>> {
+        let ask = &ask;
+        scope(|scope| {
+            let spawn = |endpoint| Builder::new().spawn_scoped(scope, move || ask(endpoint));
+            let threads = Vec::from_iter(self.endpoints.iter().map(String::as_str).map(spawn));
             let responses = threads.into_iter().map(|thread| {
                 let response = thread.map_err(|_| Error::no_thread("ask"))?.join();
                 response.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             });
             responses.collect()
-        });
-        for (endpoint, response) in self.endpoints.iter().zip(&responses) {
-            self.note(endpoint, response)?;
+        })
+    }
+
+    /// Asks all endpoints for their status. Fails if they are of different clusters.
+    pub fn statuses(&self, wait: Wait) -> Result<Vec<Result<Value, Error>>, Error> {
+        let statuses = self.side_by_side(|it| self.sender.ask::<Value>(it, STATUS, wait));
+        let mut named = Vec::new();
+        let mut states = self.endpoint_states.lock();
+        for (endpoint, status) in self.endpoints.iter().zip(&statuses) {
+            if !status.as_ref().is_err_and(Error::is_retryable) {
+                states.responding.insert(endpoint.clone());
+            }
+            if let Ok(status) = status
+                && status["barred"].is_null()
+            {
+                named.extend(status["cluster_id"].as_str().map(|id| (&**endpoint, id)));
+            }
         }
-        let (mut endpoint_states, mut order) =
-            (self.endpoint_states.lock(), self.endpoints.to_vec());
-        order.sort_by_key(|endpoint| !endpoint_states.checked.contains(endpoint));
-        endpoint_states.order = order;
-        // The first write then need not ask for an index.
-        if let Some(status) = responses.iter().flatten().next() {
-            let index = status["last_applied"].as_u64();
-            self.observed.lock().note_index(index);
-        }
-        Ok(responses)
+        states.note_all(&named)?;
+        let mut order = self.endpoints.to_vec();
+        order.sort_by_key(|endpoint| !states.responding.contains(endpoint));
+        states.order = order;
+        Ok(statuses)
+    }
+
+    /// Asks all endpoints for their cluster and their index, and prefers those that are up to date.
+    fn roll_call(&self) -> Result<(), Error> {
+        let responses = self.side_by_side(|it| livez(&self.sender, it, Wait::Brief));
+        let mut all = Vec::from_iter(self.endpoints.iter().zip(&responses));
+        all.sort_by_key(|(_, headers)| headers.as_ref().map_or(2, |it| u8::from(is_behind(it))));
+        let responding = all
+            .iter()
+            .filter_map(|(endpoint, headers)| Some((endpoint.as_str(), headers.as_ref().ok()?)));
+        let named = responding
+            .clone()
+            .filter_map(|(endpoint, headers)| Some((endpoint, text_in(headers, CLUSTER)?)));
+        let mut states = self.endpoint_states.lock();
+        states.note_all(&Vec::from_iter(named))?;
+        states.order = Vec::from_iter(all.iter().map(|(endpoint, _)| (*endpoint).clone()));
+        states.responding = responding.clone().map(|(it, _)| it.to_owned()).collect();
+        // A fenced node names no cluster, and its index may be that of another one.
+        let serving =
+            responding.filter(|(_, it)| text_in(it, CLUSTER) == states.cluster.as_deref());
+        let index = serving.filter_map(|(_, headers)| index_in(headers)).max();
+        self.observed.lock().note_index(index);
+        Ok(())
     }
 
     /// Asks the nodes in order, and returns the first response that is final. Use it only for requests
@@ -153,6 +190,22 @@ impl Connection {
     ) -> Result<Answer<T>, Error> {
         let response = Call::new(self, request, None, retries).run();
         response.map_err(|error| error.with_doubt(Doubt::None))
+    }
+
+    /// Reads a further page of a stale listing, if possible from the node with `run` that has sent the first
+    /// one. The other nodes behind a load balancer may be far ahead or behind, and without a quorum stay so.
+    pub fn get_from_run<T: DeserializeOwned>(
+        &self,
+        target: &str,
+        run: Option<&str>,
+    ) -> Result<Answer<T>, Error> {
+        for _ in 1..TRIES_FOR_RUN {
+            let answer = self.get(target)?;
+            if run.is_none() || answer.run.as_deref() == run {
+                return Ok(answer);
+            }
+        }
+        self.get(target)
     }
 
     pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<Answer<T>, Error> {
@@ -189,14 +242,13 @@ impl Connection {
     pub(crate) fn serves_application(&self) -> bool {
         matches!(self.caller, Caller::Application)
     }
+}
 
-    fn note(&self, endpoint: &str, status: &Result<Value, Error>) -> Result<(), Error> {
-        let mut endpoint_states = self.endpoint_states.lock();
-        if self.serves_application() {
-            endpoint_states.follow_restore(endpoint, status);
-        }
-        endpoint_states.note(endpoint, status)
-    }
+fn livez(sender: &Sender, endpoint: &str, wait: Wait) -> Result<HeaderMap, Error> {
+    let mut response = sender.send(endpoint, LIVEZ, None, wait)?;
+    // The next request can use this connection only after the body.
+    drop(response.body_mut().read_to_vec());
+    Ok(response.into_parts().0.headers)
 }
 
 /// A new key: 48 bits of Unix milliseconds, and 128 random bits. The nodes keep these keys sorted, and
@@ -218,8 +270,6 @@ struct Call<'a> {
     began: Instant,
     limit: Duration,
     attempts: usize,
-    /// How long an endpoint may take to name its cluster.
-    check_wait: Wait,
     /// Whether a failed attempt may have been carried out.
     is_in_doubt: bool,
 }
@@ -240,7 +290,6 @@ impl<'a> Call<'a> {
             began: Instant::now(),
             limit: connection.sender.limit().unwrap_or(RETRY_TIMEOUT),
             attempts: 0,
-            check_wait: Wait::Brief,
             is_in_doubt: false,
         }
     }
@@ -262,10 +311,13 @@ impl<'a> Call<'a> {
                 "the key or prefix is too long",
             ));
         }
-        if connection.endpoint_states.lock().order.is_empty() {
+        let states = connection.endpoint_states.lock();
+        let knows_nothing = states.responding.is_empty() && states.cluster.is_none();
+        drop(states);
+        if knows_nothing {
             match connection.endpoints() {
                 [only] => connection.prefer(only),
-                _ => drop(connection.roll_call(Wait::Brief)?),
+                _ => connection.roll_call()?,
             }
             self.began = Instant::now();
         }
@@ -318,14 +370,7 @@ impl<'a> Call<'a> {
                     }
                 }
             }
-            if error.is_no_response() {
-                // All nodes may just be slow.
-                self.check_wait = self.hurried_wait().unwrap_or(self.retries.wait);
-                last_refusal = None;
-            } else {
-                self.check_wait = Wait::Brief;
-                last_refusal = Some(error);
-            }
+            last_refusal = Some(error).filter(|error| !error.is_no_response());
             sleep(PAUSE);
             if let Some(before_retry) = self.retries.before_retry {
                 before_retry();
@@ -349,9 +394,6 @@ impl<'a> Call<'a> {
                     self.is_in_doubt |= error.may_have_happened();
                     errors.push(error);
                 }
-                Err(error) if matches!(error.cause, Cause::Clusters(_)) => {
-                    return ControlFlow::Break(Err(error));
-                }
                 result => {
                     connection.prefer(&endpoint);
                     return ControlFlow::Break(result);
@@ -369,24 +411,28 @@ impl<'a> Call<'a> {
         sender.timeout = sender.timeout.map(|_| self.left());
         let wait = self.hurried_wait().unwrap_or_else(|| self.usual_wait());
         self.attempts += 1;
-        let endpoint_states = self.connection.endpoint_states.lock();
-        let needs_check =
-            endpoint_states.order.len() > 1 && !endpoint_states.checked.contains(endpoint);
-        drop(endpoint_states);
-        if needs_check {
-            let status = sender.ask(endpoint, STATUS, self.check_wait);
-            self.connection.note(endpoint, &status)?;
-            if let Some(error) = status.err().filter(Error::is_retryable) {
-                return Err(error.with_doubt(Doubt::None));
-            }
-        }
         if self.idempotency_key.is_some() && !(self.is_in_doubt && self.after.is_some()) {
             self.after = self.recent_index(&sender, endpoint, wait)?;
         }
         let after = self.after;
         let sent = Instant::now();
         let idempotency = self.idempotency_key.map(|key| Idempotency { key, after });
-        let response = sender.send(endpoint, self.request, idempotency, wait)?;
+        let cluster = self.connection.endpoint_states.lock().cluster.clone();
+        let request = HttpRequest {
+            cluster: cluster.as_deref(),
+            ..self.request
+        };
+        let response = sender.send(endpoint, request, idempotency, wait)?;
+        let named = text_in(response.headers(), CLUSTER);
+        if let Some(named) = named {
+            let noted = self.connection.endpoint_states.lock().note(endpoint, named);
+            if response.status() == StatusCode::MISDIRECTED_REQUEST {
+                noted.or_else(|error| self.follow_restore(endpoint, error))?;
+                if self.connection.endpoint_states.lock().cluster != cluster {
+                    return self.attempt(endpoint);
+                }
+            }
+        }
         // A new or replaced node would report that no key exists.
         if self.connection.serves_application()
             && self.request.target.ends_with(STALE)
@@ -400,7 +446,15 @@ impl<'a> Call<'a> {
                 key: None,
             }));
         }
-        self.connection.observed.lock().note(response.headers());
+        let mut observed = self.connection.observed.lock();
+        observed.note_run(response.headers());
+        // A stale read may come from a node that is cut off.
+        if let Some(index) = index_in(response.headers())
+            && !self.request.target.contains(STALE)
+        {
+            observed.note_index(Some(index));
+        }
+        drop(observed);
         // A node's "nothing was done" may come through a proxy that has tried another node first.
         let may_hide_attempt =
             self.connection.serves_application() && response.status().is_server_error();
@@ -416,6 +470,17 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Handles the `refusal` by an endpoint of another cluster. A command writes nothing to a restored
+    /// cluster, which lacks what the command has written before.
+    fn follow_restore(&self, endpoint: &str, refusal: Error) -> Result<(), Error> {
+        let connection = self.connection;
+        let may_follow = connection.serves_application() || self.request.method == "GET";
+        if !may_follow || !connection.endpoint_states.lock().members.contains(endpoint) {
+            return Err(refusal);
+        }
+        connection.roll_call()
+    }
+
     /// `None` if the client knows none, and the endpoint does not tell, as while it starts. The request
     /// is part of the attempt, so its failure counts as the write's.
     fn recent_index(
@@ -427,10 +492,12 @@ impl<'a> Call<'a> {
         if let Some(index) = self.connection.observed.lock().fresh_index() {
             return Ok(Some(index));
         }
-        let mut response = sender.send(endpoint, LIVEZ, None, wait)?;
-        // The write can use this connection only after the body.
-        drop(response.body_mut().read_to_vec());
-        Ok(index_in(response.headers()))
+        let headers = livez(sender, endpoint, wait)?;
+        let connection = self.connection;
+        if is_behind(&headers) && connection.endpoints.len() > 1 && connection.roll_call().is_ok() {
+            return Ok(connection.observed.lock().fresh_index());
+        }
+        Ok(index_in(&headers))
     }
 
     /// Watches and applications cut their early attempts short, even with a single endpoint. That may
@@ -457,7 +524,7 @@ impl<'a> Call<'a> {
             && (self.request.method == "GET" || self.idempotency_key.is_some());
         if is_quick
             && self.attempts == 0
-            && self.connection.endpoint_states.lock().checked.len() > 1
+            && self.connection.endpoint_states.lock().responding.len() > 1
         {
             return Wait::Brief;
         }
@@ -465,8 +532,8 @@ impl<'a> Call<'a> {
     }
 
     fn another_node_may_serve(&self, error: &Error) -> bool {
-        if let Cause::Clusters(_) = error.cause {
-            return self.connection.serves_application();
+        if matches!(error.cause, Cause::Clusters(_)) || error.status() == Some(421) {
+            return true;
         }
         if error.is_forgotten() {
             // No attempt was carried out, so the next one can have a newer index.

@@ -1,8 +1,13 @@
-//! What a client has learned about its endpoints: which ones answer, and of which cluster they are.
+//! What a client has learned about its endpoints: which ones answer, and which cluster it believes.
+//!
+//! The rule is the same in the Python library:
+//!
+//! 1. Before its first request, a client asks all endpoints for their cluster, and fails if they differ.
+//! 2. Each request names that cluster, so a node of another one does nothing, and the next node is asked.
+//! 3. A restore gives the cluster a new ID. The client follows once an endpoint of its cluster names that ID,
+//!    and no endpoint names another one. So two clients never hold a lock in a cluster each.
 
 use std::collections::BTreeSet;
-
-use serde_json::Value;
 
 use super::cause::Cause;
 use crate::Error;
@@ -11,72 +16,55 @@ use crate::Error;
 pub(super) struct EndpointStates {
     /// The order in which the endpoints are asked; empty until the roll call.
     pub(super) order: Vec<String>,
-    /// Those that were asked for their cluster, and have not fallen silent since.
-    pub(super) checked: BTreeSet<String>,
-    /// The cluster's ID, and the first endpoint that has reported it.
-    cluster: Option<(String, String)>,
-    /// All endpoints that have reported this ID.
-    members: BTreeSet<String>,
+    /// Those that have responded, and have not fallen silent since.
+    pub(super) responding: BTreeSet<String>,
+    pub(super) cluster: Option<String>,
+    /// All endpoints that have named `cluster`.
+    pub(super) members: BTreeSet<String>,
 }
 
 impl EndpointStates {
     pub(super) fn prefer(&mut self, endpoint: &str) {
         self.order.retain(|other| other != endpoint);
         self.order.insert(0, endpoint.to_owned());
-        self.checked.insert(endpoint.to_owned());
+        self.responding.insert(endpoint.to_owned());
     }
 
     pub(super) fn note_silence(&mut self, endpoint: &str) {
         self.order.sort_by_key(|other| other == endpoint);
-        self.checked.remove(endpoint);
+        self.responding.remove(endpoint);
     }
 
-    /// A restore gives the cluster a new ID. Forgets the former ID if a known member reports another.
-    pub(super) fn follow_restore(&mut self, endpoint: &str, status: &Result<Value, Error>) {
-        if let (Some((known, _)), Some(id)) = (&self.cluster, serving_cluster(status))
-            && known != id
-            && self.members.contains(endpoint)
-        {
-            self.cluster = None;
-            self.members.clear();
-            self.checked.clear();
+    /// Notes the cluster that one response names. Fails if the client believes another one.
+    pub(super) fn note(&mut self, endpoint: &str, cluster: &str) -> Result<(), Error> {
+        let known = self.cluster.get_or_insert_with(|| cluster.to_owned());
+        if known != cluster {
+            let nodes = format!("{endpoint} of {cluster}, and earlier responses of {known}");
+            return Err(Error::new(Cause::Clusters(nodes)));
         }
-    }
-
-    /// Records an endpoint's response to `/status`. Fails if it is of another cluster.
-    pub(super) fn note(
-        &mut self,
-        endpoint: &str,
-        status: &Result<Value, Error>,
-    ) -> Result<(), Error> {
-        if let Some(id) = serving_cluster(status) {
-            let first = || (id.to_owned(), endpoint.to_owned());
-            let (known, other) = self.cluster.get_or_insert_with(first);
-            if known != id && other == endpoint {
-                let change = format!(
-                    "{endpoint} of {known} at first, and now of {id}; after a restore, just run the command again"
-                );
-                return Err(Error::new(Cause::Clusters(change)));
-            }
-            if known != id {
-                let nodes = format!("{other} of {known}, {endpoint} of {id}");
-                return Err(Error::new(Cause::Clusters(nodes)));
-            }
+        if !self.members.contains(endpoint) {
             self.members.insert(endpoint.to_owned());
-        }
-        // An endpoint that refuses to tell, such as a proxy for the keys alone, may still be used.
-        if !status.as_ref().is_err_and(Error::is_retryable) {
-            self.checked.insert(endpoint.to_owned());
         }
         Ok(())
     }
-}
 
-/// A node that has just started, waits to be added, or is fenced, serves no cluster.
-fn serving_cluster(status: &Result<Value, Error>) -> Option<&str> {
-    match status {
-        Ok(status) if status["barred"].is_null() => status["cluster_id"].as_str(),
-        _ => None,
+    /// Notes the cluster that each endpoint names in a roll call, by rules 1 and 3.
+    pub(super) fn note_all(&mut self, named: &[(&str, &str)]) -> Result<(), Error> {
+        let Some((first, cluster)) = named.first() else {
+            return Ok(());
+        };
+        if let Some((other, id)) = named.iter().find(|(_, id)| id != cluster) {
+            let nodes = format!("{first} of {cluster}, {other} of {id}");
+            return Err(Error::new(Cause::Clusters(nodes)));
+        }
+        let is_known = |(endpoint, _): &(&str, &str)| self.members.contains(*endpoint);
+        if self.cluster.as_deref() != Some(cluster) && named.iter().any(is_known) {
+            self.cluster = None;
+            self.members.clear();
+        }
+        named
+            .iter()
+            .try_for_each(|(endpoint, id)| self.note(endpoint, id))
     }
 }
 
@@ -85,23 +73,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_known_member_can_introduce_a_new_cluster_id() {
-        let mut endpoint_states = EndpointStates::default();
-        for (endpoint, id, is_accepted) in [
-            ("a", "old", true),
-            ("b", "old", true),
-            ("c", "foreign", false),
-            ("b", "restored", true),
-            ("a", "old", false),
-            ("a", "restored", true),
+    fn a_client_follows_a_restore_once_its_endpoints_agree_and_never_a_stranger() {
+        let mut states = EndpointStates::default();
+        for (named, believed) in [
+            (&[("a", "restored"), ("b", "old")][..], None),
+            (&[("a", "old"), ("b", "old")], Some("old")),
+            (&[("c", "foreign")], Some("old")),
+            (&[("a", "restored"), ("b", "old")], Some("old")),
+            (&[("a", "restored")], Some("restored")),
+            (&[("b", "old")], Some("restored")),
         ] {
-            let status = Ok(serde_json::json!({ "cluster_id": id }));
-            endpoint_states.follow_restore(endpoint, &status);
-            assert_eq!(
-                endpoint_states.note(endpoint, &status).is_ok(),
-                is_accepted,
-                "{endpoint} of {id}"
-            );
+            let is_accepted = states.note_all(named).is_ok();
+            assert_eq!(states.cluster.as_deref(), believed, "{named:?}");
+            assert_eq!(is_accepted, named.iter().all(|it| Some(it.1) == believed));
         }
     }
 }

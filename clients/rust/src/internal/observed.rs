@@ -8,6 +8,8 @@ use ureq::http::HeaderMap;
 /// For how long an index serves as the `Idempotency-After` of new writes. The older it is, the sooner
 /// the cluster forgets the writes after it.
 pub(super) const FRESH: Duration = Duration::from_secs(2);
+pub(super) const CLUSTER: &str = "aspen-cluster";
+pub(super) const RUN: &str = "aspen-run";
 /// More than a cluster has members.
 const KEPT_RUNS: usize = 32;
 
@@ -33,11 +35,8 @@ impl Observed {
         (seen.elapsed() < FRESH).then_some(index)
     }
 
-    pub(super) fn note(&mut self, headers: &HeaderMap) {
-        if let Some(index) = index_in(headers) {
-            self.note_index(Some(index));
-        }
-        if let Some(run) = headers.get("aspen-run")
+    pub(super) fn note_run(&mut self, headers: &HeaderMap) {
+        if let Some(run) = headers.get(RUN)
             && !self.runs.iter().any(|known| known == run.as_bytes())
         {
             self.runs.push_front(run.as_bytes().to_vec());
@@ -47,6 +46,15 @@ impl Observed {
     }
 }
 
+pub(super) fn text_in<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
 pub(super) fn index_in(headers: &HeaderMap) -> Option<u64> {
-    headers.get("aspen-index")?.to_str().ok()?.parse().ok()
+    text_in(headers, "aspen-index")?.parse().ok()
+}
+
+/// Whether `/livez` says that other nodes may have a much newer index.
+pub(super) fn is_behind(headers: &HeaderMap) -> bool {
+    headers.contains_key("aspen-behind")
 }

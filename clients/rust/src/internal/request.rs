@@ -15,7 +15,7 @@ use super::cause::{Cause, Doubt, Silence, SilenceKind};
 use super::dial::{AddressOrName, NOT_CONNECTED, Tcp};
 use super::liveness::{Busy, WhileAlive};
 use super::names::Names;
-use super::observed::index_in;
+use super::observed::{CLUSTER, RUN, index_in, text_in};
 use super::tls::{TlsConnector, Trust};
 use super::token::BearerToken;
 use crate::Error;
@@ -76,23 +76,29 @@ pub struct HttpRequest<'a> {
     pub target: &'a str,
     /// JSON.
     pub body: Option<&'a str>,
+    /// The `Aspen-Cluster` that alone may carry the request out.
+    pub cluster: Option<&'a str>,
+    /// For a watch, the `Aspen-Run` of the response that had its index.
+    pub run: Option<&'a str>,
 }
 
 impl<'a> HttpRequest<'a> {
-    pub const fn get(target: &'a str) -> Self {
+    pub const fn new(method: &'static str, target: &'a str, body: Option<&'a str>) -> Self {
         Self {
-            method: "GET",
+            method,
             target,
-            body: None,
+            body,
+            cluster: None,
+            run: None,
         }
     }
 
+    pub const fn get(target: &'a str) -> Self {
+        Self::new("GET", target, None)
+    }
+
     pub fn post(target: &'a str, body: Option<&'a str>) -> Self {
-        Self {
-            method: "POST",
-            target,
-            body,
-        }
+        Self::new("POST", target, body)
     }
 }
 
@@ -225,6 +231,11 @@ impl Sender {
         let mut built = http::Request::builder().method(request.method).uri(uri);
         if let Some(token) = token {
             built = built.header("authorization", format!("Bearer {token}"));
+        }
+        for (name, value) in [(CLUSTER, request.cluster), (RUN, request.run)] {
+            if let Some(value) = value {
+                built = built.header(name, value);
+            }
         }
         if let Some(Idempotency { key, after }) = idempotency {
             built = built.header("idempotency-key", key);
@@ -436,6 +447,8 @@ pub struct Answer<T> {
     pub body: T,
     /// The `Aspen-Index` of a read.
     pub(crate) index: Option<u64>,
+    /// The `Aspen-Run` of the node.
+    pub run: Option<String>,
 }
 
 impl<T: DeserializeOwned> Answer<T> {
@@ -447,10 +460,11 @@ impl<T: DeserializeOwned> Answer<T> {
     ) -> Result<Self, Error> {
         let mut response = require_success(endpoint, response)?;
         let index = index_in(response.headers());
+        let run = text_in(response.headers(), RUN).map(str::to_owned);
         let has_values = request.target.starts_with(KV_PATH);
         let body = serde_json::from_slice(&read_body(endpoint, &mut response, has_values)?);
         let body = body.map_err(|error| Error::invalid_response(endpoint, error))?;
-        Ok(Self { body, index })
+        Ok(Self { body, index, run })
     }
 }
 

@@ -188,11 +188,7 @@ impl ClusterAccess {
                 .iter()
                 .any(|member| member.id == id)
             {
-                let request = HttpRequest {
-                    method: "DELETE",
-                    target: &target,
-                    body: None,
-                };
+                let request = HttpRequest::new("DELETE", &target, None);
                 self.request_from_any::<IgnoredAny>(request)?;
             }
             Ok(())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Timeouts;
+use crate::os::client_socket::PATIENCE;
 
 /// A poll ends with the write that brings it to this size, which takes a fraction of a millisecond
 /// to encode and to encrypt.
@@ -60,6 +61,8 @@ pub(super) struct Activity {
     pub(super) has_unread_input: bool,
     /// The request is a watch, which ends when the client closes its side.
     pub(super) is_watch: bool,
+    /// A response has taken longer than a client that has closed its side is assumed to wait.
+    pub(super) has_stalled: bool,
     pub(super) poll: CurrentPoll,
 }
 
@@ -74,12 +77,15 @@ impl Activity {
             delivery_deadline: None,
             has_unread_input: false,
             is_watch: false,
+            has_stalled: false,
             poll: CurrentPoll::default(),
         }
     }
 
     pub(super) fn enter(&mut self, stage: Stage) {
-        (self.stage, self.since) = (stage, Instant::now());
+        let now = Instant::now();
+        self.has_stalled |= self.stage == Stage::Responding && now - self.since >= PATIENCE;
+        (self.stage, self.since) = (stage, now);
     }
 
     /// Pending if the connection has to wait for a turn. `Turns::run` then polls it again.

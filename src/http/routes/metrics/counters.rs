@@ -69,7 +69,7 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "backup_failures",
-            "Backups that failed, or were not downloaded completely",
+            "Backups that failed, were not downloaded completely, or whose hook failed",
             &counters::BACKUPS_FAILED,
         ),
         (
