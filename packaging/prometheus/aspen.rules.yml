@@ -377,9 +377,10 @@ groups:
           summary: "A certificate of Aspen on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: "The one for {{ $labels.listener }}. If aspenctl has generated it, run aspenctl renew, and see why aspen-renew.timer has not. Else put a newer one in place and run systemctl reload aspen-node."
 
+      # A night is missing, even if the clocks have changed and the backup takes an hour.
       - alert: AspenBackupOld
         expr: >
-          time() - max_over_time(cluster_id:aspen_last_backup_timestamp_seconds:max[14d]) > 2 * 86400
+          time() - max_over_time(cluster_id:aspen_last_backup_timestamp_seconds:max[14d]) > 27 * 3600
           and cluster_id:aspen_raft_has_leader:max
         labels:
           severity: warning
@@ -407,8 +408,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A backup of Aspen on {{ $labels.instance }} broke off"
-          description: "What the client has is not complete. Take it again: aspenctl backup"
+          summary: "A backup of Aspen on {{ $labels.instance }} failed"
+          description: "It broke off, or its hook failed. See why with journalctl -u 'aspen-backup*', and take it again: systemctl start aspen-backup"
 
       - alert: AspenBackupServiceFailed
         expr: node_systemd_unit_state{name=~"aspen-backup(@.+)?[.]service", state="failed"} == 1

@@ -13,6 +13,7 @@ mod instances;
 mod legacy_installation;
 mod lifecycle;
 mod man_pages;
+mod missed_backups;
 mod pgo;
 mod planted_links;
 mod procedures;

@@ -90,17 +90,21 @@ pub(crate) fn backup(
     if !is_streamed {
         origin::record(client, &endpoint, &path, &verified, options.keep.is_some());
     }
+    let hook_failure = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
     // The node's metric shows the time of its last good backup. One with a warning does not count.
     if warnings.is_empty() {
+        let target = match hook_failure {
+            Some(_) => "/admin/backup?failed",
+            None => "/admin/backup",
+        };
         let recorded: Result<IgnoredAny, _> =
-            client.request_from(&endpoint, HttpRequest::post("/admin/backup", None));
+            client.request_from(&endpoint, HttpRequest::post(target, None));
         if let Err(error) = recorded {
             output::stderr_line(&format!(
                 "aspenctl: the backup is good, but its node could not record it: {error}"
             ));
         }
     }
-    let hook_failure = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
     let faults: Vec<_> = warnings.into_iter().chain(hook_failure).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));

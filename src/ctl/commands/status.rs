@@ -10,7 +10,7 @@ use serde_json::json;
 use super::cluster::{differences, is_ready, not_ready, or_dash};
 use super::restore::join_command;
 use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
-use crate::ctl::connection::discover_members::{MemberReports, ReachableNode};
+use crate::ctl::connection::discover_members::{MemberReports, ReachableNode, gauges_of};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
@@ -34,10 +34,31 @@ pub(crate) struct LocalFacts {
     pub(crate) stopped_cluster: Option<String>,
     pub(crate) cluster_file: Option<PathBuf>,
     pub(crate) failed_backup: Option<String>,
+    pub(crate) missed_backup: Option<MissedBackup>,
     /// What is no problem now, but leaves the operator something to do.
     pub(crate) notes: Vec<String>,
     /// For each legacy node: what its next start would do, and how to finish its upgrade.
     pub(crate) verdicts: Vec<String>,
+}
+
+/// A nightly backup whose command has not run.
+pub(crate) struct MissedBackup {
+    /// In seconds since 1970.
+    pub(crate) due: u64,
+    pub(crate) was_node_up: bool,
+}
+
+impl MissedBackup {
+    /// No backup is missing if the node has had one since, or is newer than that night.
+    fn problem(&self, client: &Client) -> Option<String> {
+        let gauge = gauges_of(client, &client.endpoints()[0])?;
+        let last = gauge("aspen_last_backup_timestamp_seconds");
+        last.map_or(self.was_node_up, |last| last < self.due).then(|| {
+            "the last nightly backup on this machine is missing; journalctl -u aspen-backup says why. To \
+             make it now, run: systemctl start aspen-backup"
+                .to_owned()
+        })
+    }
 }
 
 /// Finds the members, and the problems that are not those of one member.
@@ -79,6 +100,8 @@ fn survey_cluster(
         }
         survey => survey?,
     };
+    let missed_backup = local.missed_backup.as_ref();
+    problems.extend(missed_backup.and_then(|it| it.problem(client)));
     problems.extend(survey.failed_endpoints(client));
     // Beside a second cluster, the advice to start a node or to begin a new cluster would do harm.
     if split.is_none() && survey.failed_endpoints(client).next().is_some() {

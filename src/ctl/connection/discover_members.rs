@@ -21,6 +21,19 @@ pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlEr
     client.request_from(endpoint, STATUS)
 }
 
+/// Looks up the metrics of one node that have no labels and a whole number. `None` if the node does not tell.
+pub(crate) fn gauges_of(
+    client: &Client,
+    endpoint: &str,
+) -> Option<impl Fn(&str) -> Option<u64> + use<>> {
+    let mut response = client.send(endpoint, HttpRequest::get("/metrics")).ok()?;
+    let metrics = response.body_mut().read_to_string().ok()?;
+    Some(move |name: &str| {
+        let mut lines = metrics.lines();
+        lines.find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+    })
+}
+
 fn fetch_statuses(client: &Client, urls: &[String]) -> Responses {
     let responses = request_in_parallel(urls, |url| client.request_with_short_timeout(url, STATUS));
     urls.iter().cloned().zip(responses).collect()

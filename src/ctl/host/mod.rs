@@ -15,7 +15,7 @@
 //! - `upgrade_record` is what an upgrade stores for a rollback.
 //! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
 //! - `hooks` has what the packages and their units have `aspenctl` do.
-//! - `status` says why this machine's node is down.
+//! - `status` says why this machine's node is down, and `missed_backup` whether it lacks a backup.
 
 pub(super) mod cluster;
 mod facts;
@@ -24,6 +24,7 @@ pub(super) mod fuzzing;
 pub(super) mod hooks;
 pub(super) mod join;
 mod lock;
+mod missed_backup;
 mod plan;
 pub(super) mod refusal;
 pub(super) mod renew;

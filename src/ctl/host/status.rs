@@ -114,6 +114,8 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
              is healthy, run: systemctl start {0}",
             shell_quote::word(&backup.name)
         ));
+    } else if node.is_up() {
+        facts.missed_backup = super::missed_backup::find(node, backup, timer);
     }
     facts
 }

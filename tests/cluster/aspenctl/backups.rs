@@ -356,3 +356,27 @@ fn old_backups_make_room_on_a_disk_of_their_own_but_the_last_intact_one_stays() 
     printed(&ctl(&cluster, &[1], &nightly, ""), 74);
     assert_eq!(listing(&dir), kept);
 }
+
+#[test]
+fn a_backup_whose_hook_fails_counts_as_failed() {
+    let (cluster, dir) = (single_node(), scratch());
+    let metric = |name: &str| {
+        let metrics = send_request(cluster.address(1), "GET", "/metrics", None).body;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.map_or(0, |value| value.trim().parse::<u64>().unwrap())
+    };
+    for (hook, is_recorded) in [("false", false), ("true", true)] {
+        let output = ctl(
+            &cluster,
+            &[1],
+            &["backup", dir.to_str().unwrap(), "--hook", hook],
+            "",
+        );
+        assert_eq!(output.status.success(), is_recorded, "{}", text(&output));
+        assert_eq!(metric("aspen_backup_failures_total "), 1);
+        assert_eq!(
+            metric("aspen_last_backup_timestamp_seconds ") > 0,
+            is_recorded
+        );
+    }
+}

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use indicatif::DecimalBytes;
 
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::connection::client::Client;
+use crate::ctl::connection::discover_members::{gauges_of, status_of};
 use crate::ctl::error::CtlError;
 use crate::fs::reserve::volume;
 use crate::os::exit::Exit;
@@ -38,13 +38,7 @@ pub(super) struct NodeDisk {
 impl NodeDisk {
     /// `None` if the node does not tell. That prevents no backup.
     pub(super) fn fetch(client: &Client, endpoint: &str) -> Option<Self> {
-        let mut response = client.send(endpoint, HttpRequest::get("/metrics")).ok()?;
-        let metrics = response.body_mut().read_to_string().ok()?;
-        let gauge = |name: &str| -> Option<u64> {
-            metrics
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-        };
+        let gauge = gauges_of(client, endpoint)?;
         let size = gauge("aspen_disk_size_bytes")?;
         let status = status_of(client, endpoint).ok()?;
         let storage = &status.storage;

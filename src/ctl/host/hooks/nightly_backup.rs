@@ -1,7 +1,8 @@
 //! Finds the running nodes for the nightly backup, and tells each backup how to reach its node.
 //!
 //! This runs as root, before the unit's own command, which has an ordinary user and may be the operator's.
-//! `aspen-backup.service` backs up one node. Each other one gets an instance of `aspen-backup@.service`.
+//! `aspen-backup.service` backs up one node, and always the same. Each other one gets an instance of
+//! `aspen-backup@.service`, and so a directory of its own.
 //! The node's process says where its settings are, so neither its unit nor its user matters.
 
 use std::io;
@@ -13,6 +14,7 @@ use nix::unistd::{Gid, chdir, chroot, setfsgid, setfsuid, setgroups};
 use procfs::process::Process;
 use rustls::pki_types::CertificateDer;
 
+use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::config::settings::Settings;
 use crate::ctl::error::CtlError;
@@ -23,6 +25,7 @@ use crate::ctl::host::service::{PackagedService, SERVICE_USER, drop_ins, environ
 use crate::ctl::host::systemd::{UnitFacts, systemctl};
 use crate::ctl::output;
 use crate::fs::durable::{self, system_files, system_files::FileOwner};
+use crate::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
 use crate::net::certificate;
 use crate::os::threads;
 use crate::telemetry::Chain;
@@ -65,20 +68,29 @@ pub(super) fn prepare(unit: &str) -> Result<bool, CtlError> {
 /// Removes the node of `aspen-backup.service`, and returns its unit.
 fn take_main(nodes: &mut Vec<RunningNode>) -> Option<String> {
     let endpoints = std::env::var("ASPENCTL_ENDPOINTS").unwrap_or_default();
-    nodes.sort_by_key(|node| {
-        let mut ports = node
-            .process
-            .listens_on
-            .iter()
-            .map(|it| format!(":{}", it.port()));
-        let is_named = ports.any(|port| endpoints.contains(&port));
-        let is_default = node.unit == PackagedService::default().unit();
-        (!is_named, !is_default, node.unit.clone())
-    });
-    let at = nodes
-        .iter()
-        .position(|node| node.instance.is_none() && node.needed_settings().is_empty())?;
+    let is_named = |node: &RunningNode| {
+        let mut addresses = node.process.listens_on.iter();
+        addresses.any(|it| endpoints.contains(&format!(":{}", it.port())))
+    };
+    let owner = owner_of_main_directory();
+    nodes.sort_by_key(|node| (!is_named(node), node.unit.clone()));
+    let at = nodes.iter().position(|node| {
+        let may_use_it = is_named(node) || owner.as_ref().is_none_or(|unit| *unit == node.unit);
+        may_use_it && node.instance.is_none() && node.needed_settings().is_empty()
+    })?;
     Some(nodes.remove(at).unit)
+}
+
+/// The unit whose backups a restore expects in [`NIGHTLY_BACKUPS`], whether it runs or not.
+fn owner_of_main_directory() -> Option<String> {
+    let default = UnitFacts::of(&PackagedService::default().serving_unit()).ok()?;
+    if default.is_up() || default.is_enabled {
+        return Some(default.name);
+    }
+    let mut origins = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
+    origins.retain(|it| durable::parent(&it.backup) == Path::new(NIGHTLY_BACKUPS));
+    let newest = BackupOrigin::newest_first(origins).into_iter().next()?;
+    Some(newest.unit? + ".service")
 }
 
 impl RunningNode {
