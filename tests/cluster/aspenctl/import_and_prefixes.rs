@@ -237,7 +237,8 @@ fn a_doubt_at_the_end_of_a_long_pipe_keeps_every_row_out() {
     let uncertain = rows.clone() + &row(30, "two words");
     printed(&ctl(&cluster, &[1], &["import", "-"], &uncertain), 65);
     assert_eq!(printed(&ctl(&cluster, &[1], &["list"], ""), 0), "");
-    printed(&ctl(&cluster, &[1], &["import", "-"], &rows), 0);
+    let array = format!("[{}]", rows.trim_end().replace('\n', ","));
+    printed(&ctl(&cluster, &[1], &["import", "-"], &array), 0);
     assert_eq!(
         printed(&ctl(&cluster, &[1], &["get", "--raw", "29"], ""), 0),
         "abc".repeat(10_000)

@@ -60,6 +60,25 @@ fn deleted_keys_come_back_with_their_ttls_and_later_writes_stay() {
     assert_eq!(run(&["get", "app/b"], 0), "old\n");
 }
 
+#[test]
+fn a_whole_backup_is_not_imported_in_place_of_a_restore() {
+    let [lost, empty] = [(); 2].map(|()| Cluster::all(&["sqlite"]));
+    let dir = scratch();
+    let backups = dir.to_str().unwrap();
+    (0..9).for_each(|_| _ = put(lost.address(1), "app/key", "value"));
+    printed(&ctl(&lost, &[1], &["backup", backups], ""), 0);
+    let refused = ctl(&empty, &[1], &["import", backups], "");
+    printed(&refused, 65);
+    assert!(text(&refused).contains("aspenctl restore"));
+    printed(
+        &ctl(&empty, &[1], &["import", backups, "--prefix=app/"], ""),
+        0,
+    );
+    // In the cluster of the backup, no index goes down.
+    printed(&ctl(&lost, &[1], &["delete", "app/key"], ""), 0);
+    printed(&ctl(&lost, &[1], &["import", backups], ""), 0);
+}
+
 #[test(slow)]
 fn nothing_is_imported_from_a_backup_that_is_changed_or_cut_short() {
     let (cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
@@ -84,6 +103,7 @@ fn nothing_is_imported_from_a_backup_that_is_changed_or_cut_short() {
 #[test(slow)]
 fn the_files_of_earlier_releases_are_imported_from_standard_input() {
     let cluster = Cluster::all(&["sqlite"]);
+    put(cluster.address(1), "in-use", "");
     let backups = RELEASES.map(|release| (fixture::one(release, "backup"), "backup.db"));
     let legacy = fixture::one("golden", "batch-redb-2.6-clean");
     for (fixture, name) in backups.into_iter().chain([(legacy, "state-machine.redb")]) {

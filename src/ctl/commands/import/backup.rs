@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::decode::Decoded;
 use crate::ctl::commands::verify_backup;
+use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
 use crate::datafile::reader::Source;
@@ -13,6 +14,7 @@ use crate::migration::live;
 use crate::model::expiry::Expiries;
 use crate::model::limits;
 use crate::protocol::api::requests::Pair;
+use crate::protocol::api::responses::KeyPage;
 use crate::rows::sink::StopScan;
 
 /// A backup that was verified, and has been open and locked since.
@@ -21,6 +23,7 @@ pub(super) struct ImportedBackup {
     /// Only those of keys with the prefix.
     expiries: Expiries,
     prefix: String,
+    last_index: u64,
 }
 
 impl ImportedBackup {
@@ -45,7 +48,28 @@ impl ImportedBackup {
             source,
             expiries,
             prefix: prefix.to_owned(),
+            last_index: verified.last_applied.map_or(0, |last| last.index),
         })
+    }
+
+    /// Refuses an import that takes the place of a restore. Only a restore keeps the log index, and so the
+    /// fencing tokens, from going down.
+    pub(super) fn require_no_restore(&self, client: &Client) -> Result<(), CtlError> {
+        if !self.prefix.is_empty() {
+            return Ok(());
+        }
+        match client.request::<KeyPage>(HttpRequest::get("/api/keys?limit=1")) {
+            Ok(page) if page.keys.is_empty() && page.index < self.last_index => {
+                Err(CtlError::Data(format!(
+                    "nothing is imported, because the cluster is empty and at index {}, while the backup \
+                     is at {}: fencing tokens would go down. To bring a whole backup back, run aspenctl \
+                     restore. To copy some keys, give --prefix",
+                    page.index, self.last_index
+                )))
+            }
+            // A token for some prefixes may not list all keys. The writes report any other failure.
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn has_ttl(&self) -> bool {

@@ -20,14 +20,14 @@ pub(super) enum Decoded {
 }
 
 pub(super) struct RowDecoder<'a> {
-    format: Option<ImportFormat>,
+    format: ImportFormat,
     prefix: &'a str,
     take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 }
 
 impl<'a> RowDecoder<'a> {
     pub(super) fn new(
-        format: Option<ImportFormat>,
+        format: ImportFormat,
         prefix: &'a str,
         take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
     ) -> Self {
@@ -53,7 +53,7 @@ impl<'a> RowDecoder<'a> {
     }
 
     pub(super) fn add(&mut self, mut row: ImportRow) -> Result<(), CtlError> {
-        let format = self.format.or(row.marked_by).unwrap_or_default();
+        let format = self.format;
         if self.is_outside_prefix(&row.key, format) {
             return Ok(());
         }
@@ -103,6 +103,9 @@ impl<'a> RowDecoder<'a> {
         // etcd leaves out an empty value, and Consul's API gives null.
         let is_foreign = row.marked_by.is_some() || format != ImportFormat::Json;
         let value = match row.value {
+            None if let Some(field) = row.other_field => {
+                Err(format!("is missing, but its row has the field {field:?}"))
+            }
             Some(Value::Null) | None if is_foreign => Ok(String::new()),
             None => Err("is missing".to_owned()),
             Some(value) => text_of(value, format != ImportFormat::Json),

@@ -113,6 +113,7 @@ pub(crate) fn import(
             // The copy stays readable through its open descriptors.
             InputStream::begun(start, file, &name).as_file(&spool::temporary_place(), verify)
         }?;
+        backup.require_no_restore(client)?;
         import_backup(client, options, &backup)?
     } else {
         import_json(client, options, start, file, &name)?
@@ -325,7 +326,7 @@ const ACCEPTED: &str = "import reads uncompressed JSON in UTF-8, as `aspenctl ex
 /// Hands the rows of `input` whose keys have the `prefix` to `take`, in their order.
 fn read(
     input: impl Read,
-    format: Option<ImportFormat>,
+    format: ImportFormat,
     prefix: &str,
     take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 ) -> Result<(), RowsError> {

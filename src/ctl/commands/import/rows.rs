@@ -77,6 +77,8 @@ pub(super) struct ImportRow {
     pub(super) is_tuple: bool,
     /// Whether it has `Key`, as Consul's API writes it.
     pub(super) has_capitals: bool,
+    /// The first field that no known system writes. It may be a misspelt `value`.
+    pub(super) other_field: Option<String>,
 }
 
 /// Why an import ends early.
@@ -314,7 +316,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         self.open_row = Some(row.place);
         // The spelling in lower case, and any other.
         let (mut keys, mut values) = ([None, None], [None, None]);
-        let (mut is_etcd_response, mut other_field) = (false, None);
+        let mut is_etcd_response = false;
         let (rows_before, mut tells_of_keys) = (self.rows, false);
         while let Some(name) = fields.next_key::<String>()? {
             let lower_case = name.to_ascii_lowercase();
@@ -368,9 +370,10 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                         row.expires_by = Some(name);
                     }
                 }
+                "version" => drop(fields.next_value::<IgnoredAny>()?),
                 _ => {
                     fields.next_value::<IgnoredAny>()?;
-                    other_field.get_or_insert(name);
+                    row.other_field.get_or_insert(name);
                 }
             }
         }
@@ -382,7 +385,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 return Err(de::Error::custom(WITHOUT_KVS));
             }
             None if is_etcd_response => {}
-            None => return Err(de::Error::custom(without_key(other_field))),
+            None => return Err(de::Error::custom(without_key(row.other_field))),
         }
         self.open_row = None;
         Ok(None)

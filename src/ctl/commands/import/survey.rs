@@ -61,12 +61,11 @@ fn is_word(text: &str) -> bool {
 #[derive(Default)]
 pub(super) struct RowSurvey {
     rows: u64,
-    /// The system whose fields the first such row has.
+    /// The system whose fields the first row has, and the first row that differs in that.
     origin: Option<ImportFormat>,
-    /// The keys and the values that are base64 if their fields tell the truth.
-    marked: [ValueShapes; 2],
-    /// The keys and values of the other rows.
-    unmarked: [ValueShapes; 2],
+    other_origin: Option<RowPlace>,
+    /// Of the keys, and of the values.
+    shapes: [ValueShapes; 2],
     has_value: bool,
     has_array: bool,
     has_tuple: bool,
@@ -81,15 +80,18 @@ pub(super) struct RowSurvey {
 
 /// How the rows are to be read.
 pub(super) struct ImportVerdict {
-    /// `None`: each row as its fields say.
-    pub(super) format: Option<ImportFormat>,
+    pub(super) format: ImportFormat,
     pub(super) note: Option<&'static str>,
 }
 
 impl RowSurvey {
     pub(super) fn add(&mut self, row: &ImportRow) {
         self.rows += 1;
-        self.origin = self.origin.or(row.marked_by);
+        if self.rows == 1 {
+            self.origin = row.marked_by;
+        } else if row.marked_by != self.origin {
+            self.other_origin.get_or_insert(row.place);
+        }
         self.has_value |= row.value.is_some();
         self.has_array |= row.place.row.is_some();
         self.has_tuple |= row.is_tuple;
@@ -100,10 +102,7 @@ impl RowSurvey {
             self.other_namespace
                 .get_or_insert((row.place, namespace.into()));
         }
-        let [keys, values] = match row.marked_by {
-            Some(_) => &mut self.marked,
-            None => &mut self.unmarked,
-        };
+        let [keys, values] = &mut self.shapes;
         let may_be_encoded = row.marked_by != Some(ImportFormat::Consul);
         keys.add(may_be_encoded.then_some(&row.key), row.place);
         values.add(row.value.as_ref(), row.place);
@@ -119,18 +118,23 @@ impl RowSurvey {
                  key, as with `jq 'map(.key = (.namespace // \"default\") + \"/\" + .key | del(.namespace))'`"
             ));
         }
-        if given.is_some() {
-            return Ok(ImportVerdict {
-                format: given,
-                note: None,
-            });
+        if let Some(format) = given {
+            return Ok(ImportVerdict { format, note: None });
         }
-        let (name, note) = match self.origin {
-            Some(ImportFormat::Etcd) => ("etcd", "decoding the keys and values of etcd"),
-            Some(_) => ("consul", "decoding the values of Consul"),
-            None => return self.verdict_on_unmarked(),
+        if let Some(place) = self.other_origin {
+            return Err(format!(
+                "mixes rows with and without the fields of etcd or Consul, such as \"flags\": {place} \
+                 differs from the first row; correct it, or give one --format for the whole file"
+            ));
+        }
+        let Some(format) = self.origin else {
+            return self.verdict_on_unmarked();
         };
-        let [keys, values] = &self.marked;
+        let (name, note) = match format {
+            ImportFormat::Etcd => ("etcd", "decoding the keys and values of etcd"),
+            _ => ("consul", "decoding the values of Consul"),
+        };
+        let [keys, values] = &self.shapes;
         let has_encoded = keys.has_encoded || values.has_encoded;
         let ambiguity = match keys.plain.or(values.plain) {
             _ if !self.has_value => {
@@ -142,7 +146,7 @@ impl RowSurvey {
             // What etcd and Consul write is in an array, so these rows have been through jq.
             Some(_) if !has_encoded && !self.has_array => {
                 return Ok(ImportVerdict {
-                    format: Some(ImportFormat::Json),
+                    format: ImportFormat::Json,
                     note: None,
                 });
             }
@@ -153,9 +157,13 @@ impl RowSurvey {
                 ));
             }
             Some(place) => format!("{place} is not base64"),
+            // The keys of etcd show whether jq has decoded the rows, but those of Consul are always plain.
+            None if format == ImportFormat::Consul && !self.has_array && values.count > 0 => {
+                "its rows are in no array, so a program may have decoded them".to_owned()
+            }
             None if has_encoded || keys.count + values.count == 0 => {
                 return Ok(ImportVerdict {
-                    format: None,
+                    format,
                     note: Some(note),
                 });
             }
@@ -168,7 +176,7 @@ impl RowSurvey {
     }
 
     fn verdict_on_unmarked(&self) -> Result<ImportVerdict, String> {
-        let note = match self.unmarked.each_ref().map(ValueShapes::are_encoded_texts) {
+        let note = match self.shapes.each_ref().map(ValueShapes::are_encoded_texts) {
             _ if self.has_tuple && self.rows == 1 && !self.has_array => {
                 return Err(
                     "holds two strings, which may be two keys, as from Consul's ?keys; \
@@ -176,7 +184,7 @@ impl RowSurvey {
                         .to_owned(),
                 );
             }
-            [true, _] if self.unmarked[1].plain.is_none() => {
+            [true, _] if self.shapes[1].plain.is_none() => {
                 return Err(format!(
                     "has keys that look like base64; {}",
                     choice("etcd")
@@ -198,7 +206,8 @@ impl RowSurvey {
             ),
             _ => None,
         };
-        Ok(ImportVerdict { format: None, note })
+        let format = ImportFormat::Json;
+        Ok(ImportVerdict { format, note })
     }
 }
 

@@ -58,15 +58,11 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
     let mut files = vec![pretty(&response), response];
     let capitalized = PLAIN.replace("key", "Key").replace("value", "Value");
     let tuples = "[\"city\",\"Köln\"]\n[\"port\",\"8080\"]\n[\"none\",\"\"]";
-    for lines in [
-        PLAIN,
-        ETCD,
-        CONSUL,
-        CONSUL_API,
-        &capitalized,
-        &CONSUL.replace(":0,", ":\"0\","),
-        tuples,
-    ] {
+    for lines in [CONSUL, CONSUL_API, &CONSUL.replace(":0,", ":\"0\",")] {
+        files.extend([array(lines), pretty(&array(lines))]);
+        assert_eq!(outcome(lines, Some(ImportFormat::Consul)).0, PAIRS);
+    }
+    for lines in [PLAIN, ETCD, &capitalized, tuples] {
         let objects = lines.lines().map(pretty).collect();
         let joined = lines.replace('\n', "\n# a\n// b\n\u{feff}") + "\x1a";
         files.extend([
@@ -155,9 +151,16 @@ fn what_is_not_text_is_named_and_the_other_rows_are_imported() {
             r#"{"key":"a","flags":0,"value":"/w=="}"#,
             r#""a" is not text"#,
         ),
+        (
+            r#"{"key":"a","flags":0,"valeu":"YmFy"}"#,
+            r#"the field "valeu""#,
+        ),
         (r#"{"key":"/w==","mod_revision":1}"#, "its key is not text"),
     ] {
-        let (pairs, said) = outcome(array(&format!("{row}\n{PLAIN}")), None);
+        let others = [("flags", CONSUL), ("revision", ETCD)];
+        let others = others.iter().find(|(field, _)| row.contains(field));
+        let others = others.map_or(PLAIN, |(_, rows)| rows);
+        let (pairs, said) = outcome(array(&format!("{row}\n{others}")), None);
         assert_eq!(pairs, PAIRS);
         assert!(
             said.contains("row 1 in line 1 cannot") && said.contains(named),
@@ -181,6 +184,11 @@ fn a_file_that_leaves_a_doubt_gives_no_pair_and_names_the_option_that_settles_it
         (array(&consul(&["city", "true", "8080"])), "--format consul"),
         (consul(&["S8O2bG4=", "two words"]), "line 2 is not base64"),
         (ETCD.replace("Y2l0eQ==", "/a"), "has plain keys"),
+        (consul(&["S8O2bG4="]), "a program may have decoded them"),
+        (
+            array(&CONSUL.replace(r#""port","flags":0"#, r#""port""#)),
+            "row 2 in line 1 differs from the first row",
+        ),
         (
             r#"{"kvs":[{"key":"YQ==","version":1}],"count":1}"#.into(),
             "--keys-only",
@@ -288,7 +296,11 @@ fn a_lone_surrogate_in_utf_16_is_refused_and_a_real_replacement_character_is_not
 #[test]
 fn a_prefix_selects_decoded_keys_and_the_faults_of_other_rows_do_not_count() {
     let binary = r#"{"key":"/w==","create_revision":5,"value":"/w==","lease":7}"#;
-    for file in [PLAIN, &format!("{ETCD}\n{binary}"), CONSUL] {
+    for (file, format) in [
+        (PLAIN, ImportFormat::Json),
+        (&format!("{ETCD}\n{binary}"), ImportFormat::Etcd),
+        (CONSUL, ImportFormat::Consul),
+    ] {
         let mut pairs = Vec::new();
         let mut take = |decoded| {
             let Decoded::Pair(pair) = decoded else {
@@ -297,7 +309,7 @@ fn a_prefix_selects_decoded_keys_and_the_faults_of_other_rows_do_not_count() {
             pairs.push((pair.key, pair.value));
             Ok(())
         };
-        read(file.as_bytes(), None, "po", &mut take).unwrap();
+        read(file.as_bytes(), format, "po", &mut take).unwrap();
         assert_eq!(pairs, [("port".to_owned(), "8080".to_owned())]);
     }
 }
@@ -366,7 +378,12 @@ fn rows_are_handed_over_before_their_array_ends() {
     for start in ["", "[", r#"{"kvs":["#] {
         let rows = Endless(r#"{"key":"YQ==","value":""},"#.bytes().cycle());
         let mut stop = |_| Err(CtlError::Usage(String::new()));
-        let read = read(start.as_bytes().chain(rows), None, "", &mut stop);
+        let read = read(
+            start.as_bytes().chain(rows),
+            ImportFormat::Json,
+            "",
+            &mut stop,
+        );
         assert!(matches!(read, Err(RowsError::Taking(_))));
     }
 }
