@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::fd::{AsRawFd as _, RawFd};
 
 use nix::sys::socket::{SockaddrStorage, getpeername};
@@ -47,7 +47,8 @@ impl LocalPeer {
     pub(crate) fn of(stream: &TcpStream, listening: SocketAddr) -> Option<Self> {
         let client = stream.peer_addr().ok()?;
         let ip = client.ip().to_canonical();
-        if !ip.is_loopback() && ip != listening.ip().to_canonical() {
+        let is_own = || ip == listening.ip().to_canonical() || source_for(listening) == Some(ip);
+        if !ip.is_loopback() && !is_own() {
             return None;
         }
         Some(Self {
@@ -93,6 +94,26 @@ impl LocalPeer {
                 .is_some_and(|at| row[at..].starts_with(&addresses))
         })
     }
+}
+
+/// The address from which this machine connects to `listening`. For the second address of an interface, that
+/// is the first one. No packet is sent.
+fn source_for(mut listening: SocketAddr) -> Option<IpAddr> {
+    listening.set_ip(listening.ip().to_canonical());
+    let any = match listening.ip() {
+        ip if ip.is_unspecified() => return None,
+        IpAddr::V4(_) => IpAddr::from([0_u8; 4]),
+        IpAddr::V6(_) => IpAddr::from([0_u8; 16]),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(listening).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Whether `address` leads to this machine. A socket can be bound only to an address of its own.
+pub(crate) fn is_local(address: impl ToSocketAddrs) -> bool {
+    let mut found = address.to_socket_addrs().into_iter().flatten();
+    found.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok())
 }
 
 /// `address` as the kernel writes it in `table`. `None` if that table cannot have it.

@@ -97,6 +97,10 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         }
         let output = run_in_clone(&machines[0], block(MEMBERS, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
+        let order =
+            "aspenctl rolling-restart --dry-run --restart 'reboot {host}' | grep -o 'reboot .*'";
+        let order = machines[1].ok(order);
+        assert!(order.ends_with("reboot 10.0.0.2"), "{order}");
         // The file of a cluster that was set up by hand serves, too.
         run_in_clone(
             &machines[0],

@@ -1,6 +1,7 @@
 //! Restarting all nodes one after another while the cluster serves, also to migrate them.
 //!
-//! Followers restart first. The leader restarts last, after it has handed leadership over. Before
+//! Followers restart first. The leader restarts last, after it has handed leadership over. Only this
+//! machine comes after it, because its restart may end this command. Before
 //! each restart, `aspenctl` checks that the other voters are reachable, have caught up and are a
 //! majority. After the restart, it checks that the node serves and has caught up. It stops at the
 //! first check that fails, and may be run again.
@@ -9,6 +10,7 @@
 //! all nodes hold the same data; after each restart, that the node serves from SQLite and that all
 //! nodes still hold the same data.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -24,6 +26,7 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{MemberReports, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::net::local_peer::is_local;
 use crate::protocol::api::requests::Lead;
 use crate::protocol::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
 
@@ -285,14 +288,15 @@ impl<'a> Rolling<'a> {
         Ok(done)
     }
 
-    /// Takes a follower out of `remaining`, or the leader if that is all there is.
+    /// Takes the next node out of `remaining`, in the order that the module's comment gives.
     fn take_next(&self, remaining: &mut Vec<String>) -> Result<String, CtlError> {
+        let mut ranks = Vec::new();
         for (at, endpoint) in remaining.iter().enumerate() {
-            if status_of(self.client, endpoint)?.role != "leader" {
-                return Ok(remaining.remove(at));
-            }
+            let status = status_of(self.client, endpoint)?;
+            let is_here = is_local((member_host(endpoint, &status), 0));
+            ranks.push((is_here, status.role == "leader", at));
         }
-        Ok(remaining.remove(0))
+        Ok(remaining.remove(ranks.into_iter().min().map_or(0, |(.., at)| at)))
     }
 
     /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from
@@ -310,7 +314,7 @@ impl<'a> Rolling<'a> {
         }
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
-            .replace("{host}", host(endpoint))
+            .replace("{host}", member_host(endpoint, &status))
             .replace("{url}", endpoint);
         if self.options.dry_run {
             if leads {
@@ -438,6 +442,22 @@ impl<'a> Rolling<'a> {
             Err(status.barred.unwrap_or("it is not ready".to_owned()))
         }
     }
+}
+
+/// The host of a node. In place of a loopback address, that is the name under which its cluster knows it.
+fn member_host<'a>(endpoint: &'a str, status: &'a Status) -> &'a str {
+    let is_loopback = |host: &str| {
+        let ip = host.parse::<IpAddr>();
+        host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
+    };
+    let own = status.members.iter().filter(|it| it.id == status.node_id);
+    let addresses = own.flat_map(|it| it.http.iter().chain([&it.address]));
+    let mut hosts = std::iter::once(endpoint)
+        .chain(addresses.map(String::as_str))
+        .map(host);
+    hosts
+        .find(|it| !is_loopback(it) && !it.is_empty())
+        .unwrap_or(host(endpoint))
 }
 
 /// The host in a URL, without the brackets of IPv6.

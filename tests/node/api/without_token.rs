@@ -95,6 +95,30 @@ fn another_user_may_use_the_keys_but_not_administer_the_node() {
     });
 }
 
+#[test(slow)]
+fn root_is_local_on_the_second_address_of_an_interface() {
+    if !has(&["curl"]) {
+        return;
+    }
+    in_a_network_of_its_own("a second address", || {
+        let script = "ip link add one type veth peer name two; ip link set one up
+                      ip address add 10.0.0.1/24 dev one; ip address add 10.0.0.2/24 dev one";
+        assert!(
+            Command::new("sh")
+                .args(["-ec", script])
+                .status()
+                .unwrap()
+                .success()
+        );
+        let dir = scratch();
+        let launch = configured(&dir, "insecure = true").env("ASPEN_HTTP_ADDR", "10.0.0.2:8080");
+        let mut node = launch.start();
+        wait_until_ready(node.ready());
+        let url = "http://10.0.0.2:8080/admin/backup";
+        assert_eq!([curl(&[], url), curl(&AS_NOBODY, url)], ["200", "403"]);
+    });
+}
+
 /// In a user namespace, the kernel shows all users that it does not map as `nobody`.
 #[test(slow)]
 fn a_node_that_cannot_tell_its_own_user_from_others_trusts_none_of_them() {

@@ -13,9 +13,10 @@ pub(super) mod history;
 pub(in crate::ctl) mod remote;
 pub(super) mod survey;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use crate::config::cluster_file::ClusterFile;
+pub(super) use crate::net::local_peer::is_local;
 
 const HTTP_PORT: u16 = 8080;
 
@@ -46,13 +47,6 @@ pub(super) fn dialled(mut listen: SocketAddr) -> SocketAddr {
 pub(super) fn resolve(address: &str) -> Vec<IpAddr> {
     let found = address.to_socket_addrs().into_iter().flatten();
     found.map(|it| it.ip()).collect()
-}
-
-/// Whether `address` leads to this machine. A socket can be bound only to an address of its own.
-pub(super) fn is_local(address: &str) -> bool {
-    resolve(address)
-        .iter()
-        .any(|ip| UdpSocket::bind((*ip, 0)).is_ok())
 }
 
 /// Whether two addresses lead to the same port of the same machine.

@@ -160,7 +160,7 @@ fn read_facts(own: &OwnService, from: &Path, host: &HostFacts) -> Result<Restore
     let (sources, other_clusters) = read_members(own, &loaded.settings, data.as_ref(), &path);
     Ok(RestoreFacts {
         other_clusters,
-        former: sources.choose(is_local),
+        former: sources.choose(|address| is_local(address)),
         settings: loaded.settings.clone(),
         backup_keys: backup.keys,
         backed_up_at: backup.backed_up_at.clone(),
