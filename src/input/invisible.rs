@@ -41,9 +41,23 @@ impl fmt::Display for Invisible {
 }
 
 /// A clause for the message about a syntax error at `offset` in `text`; empty unless that line has an
-/// invisible character beyond ASCII. A parser reports a no-break space as some other mistake.
+/// invisible character beyond ASCII, or text without quotes that begins like a number. A parser reports
+/// both as some other mistake.
 pub(crate) fn hint_for_line(text: &str, offset: usize) -> String {
     let (before, after) = text.split_at_checked(offset).unwrap_or_default();
+    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+    let value_start = before[line_start..]
+        .rfind('=')
+        .map(|at| line_start + at + 1);
+    let is_unquoted = value_start.is_some_and(|at| {
+        let value = text[at..].trim_start_matches([' ', '\t', '[']);
+        value.starts_with(|c: char| c.is_ascii_digit() || c == ':')
+    });
+    let otherwise = if is_unquoted {
+        "; an address, or a number with a unit, needs quotes"
+    } else {
+        ""
+    };
     let before = before.trim_start_matches('\u{feff}').chars().rev();
     let is_in_line = |c: &char| *c != '\n';
     let mut line = after
@@ -51,7 +65,7 @@ pub(crate) fn hint_for_line(text: &str, offset: usize) -> String {
         .take_while(is_in_line)
         .chain(before.take_while(is_in_line));
     let found = line.find(|c| !c.is_ascii() && is_invisible(*c));
-    found.map_or_else(String::new, |character| {
+    found.map_or(otherwise.to_owned(), |character| {
         let place = "contains";
         format!("; the line {}", Invisible { character, place })
     })

@@ -33,7 +33,8 @@ pub(crate) fn recent() -> Vec<RecentEvent> {
 }
 
 /// Remembers events that have a `MESSAGE_ID`, except checkpoints: a busy node logs a checkpoint
-/// every ten seconds, which would soon push out all other events.
+/// every ten seconds, which would soon push out all other events. A deleted prefix is left out too,
+/// because a token that may read `/status` need not be allowed to read any key.
 pub(super) struct RecentEventsLayer;
 
 impl<S: Subscriber> Layer<S> for RecentEventsLayer {
@@ -60,7 +61,8 @@ struct ShouldKeep(bool);
 
 impl Visit for ShouldKeep {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.0 |= field.name() == "MESSAGE_ID" && value != events::WAL_CHECKPOINT;
+        self.0 |= field.name() == "MESSAGE_ID"
+            && ![events::WAL_CHECKPOINT, events::PREFIX_DELETED].contains(&value);
     }
 
     fn record_debug(&mut self, field: &Field, _: &dyn std::fmt::Debug) {
@@ -80,6 +82,7 @@ mod tests {
                 tracing::warn!(MESSAGE_ID = "0", "the event {n}");
                 tracing::warn!("a line");
                 tracing::info!(MESSAGE_ID = events::WAL_CHECKPOINT, "a line");
+                tracing::info!(MESSAGE_ID = events::PREFIX_DELETED, "a line");
             }
             log_error_with_source();
         });

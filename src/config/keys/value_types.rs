@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::time::Duration;
 
 use figment::value::Value;
@@ -165,6 +166,23 @@ impl SettingKind {
             value,
             diagnostic: None,
         })
+    }
+
+    /// For a variable. In an environment file, systemd reads `"value" #comment` as `value#comment`.
+    pub(crate) fn joined_comment(&self, raw: Raw<'_>) -> Option<Diagnostic> {
+        let text = words::bare(raw.text()?);
+        let cause = "has a #, and so may end in a comment";
+        let has_hash = |path: &&Path| path.as_os_str().as_encoded_bytes().contains(&b'#');
+        let outermost = Path::new(text).ancestors().filter(has_hash).last()?;
+        match self {
+            Self::Path if !crate::fs::durable::exists(outermost) => {
+                Some(Diagnostic::Refusal(cause.to_owned()))
+            }
+            Self::Path | Self::Token | Self::Secret => Some(Diagnostic::Warning(format!(
+                "{cause}, but is used as it is; put a comment on a line of its own"
+            ))),
+            _ => None,
+        }
     }
 
     /// Quotes may be part of a secret. They are in a string of TOML. They stay in the cluster's

@@ -319,6 +319,9 @@ impl ConfigSource {
     ) -> Option<Fragment> {
         let parse_error = match kind.read(raw, key.unit()) {
             Ok(Reading { value, diagnostic }) => {
+                let is_variable = matches!(origin, Origin::Environment(_));
+                let diagnostic =
+                    diagnostic.or_else(|| kind.joined_comment(raw).filter(|_| is_variable));
                 return Some(Fragment {
                     key,
                     path,

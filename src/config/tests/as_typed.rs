@@ -97,6 +97,8 @@ fn a_value_with_two_meanings_is_refused_with_the_cause() {
         ("http.max_connections = 1.000", "expected an integer"),
         ("raft.log_keep = '1.500MB'", "separator of thousands"),
         ("cluster.join = True", "not valid TOML"),
+        ("http.listen = 127.0.0.1:8080", "needs quotes"),
+        ("raft.log_keep = 64MiB", "needs quotes"),
         ("node.id =\u{a0}2", "U+00A0"),
         ("node.data_dir = /srv/aspen", "not valid TOML"),
         ("node.data_dir = “/srv/aspen”", "not valid TOML"),
@@ -127,6 +129,8 @@ fn a_path_that_a_shell_would_have_changed_is_expanded_or_refused() {
         ("%h/aspen", "a variable"),
         ("{{ data_dir }}", "a variable"),
         ("/srv/aspen # data", "a comment"),
+        // This is what systemd makes of `"/srv/aspen" #data`.
+        ("/srv/aspen#data", "a comment"),
         ("\"/srv/aspen", "a quote"),
         ("\"/srv\"/aspen", "a quote"),
         ("~aspen/data", "only a shell expands"),
@@ -139,11 +143,26 @@ fn a_path_that_a_shell_would_have_changed_is_expanded_or_refused() {
         let problems = with("ASPEN_DATA_DIR", typed).problems();
         assert!(problems[0].contains(cause), "{typed}: {problems:?}");
     }
-    for path in ["/data dir/node 1", "/Öl/数据", "/a#1/100%/it's \"so\" $"] {
+    for path in ["/data dir/node 1", "/Öl/数据", "/a/100%/it's \"so\" $"] {
         let given = with("ASPEN_DATA_DIR", path);
         assert_eq!(given.settings().node.data_dir, Path::new(path));
         assert_eq!(warnings(&given), [""; 0]);
     }
+}
+
+#[test]
+fn a_hash_that_may_be_meant_is_used_and_reported_only_in_a_variable() {
+    let root = tempfile::tempdir().unwrap();
+    std::fs::create_dir(root.path().join("disk#1")).unwrap();
+    let dir = root.path().join("disk#1/new").display().to_string();
+    let token = format!("{TOKEN}#shop");
+    for (name, value) in [("ASPEN_DATA_DIR", &dir), ("ASPEN_HTTP__TOKEN", &token)] {
+        let warnings = warnings(&with(name, value)).concat();
+        assert!(warnings.contains("may end in a comment"), "{warnings}");
+        assert!(!warnings.contains(TOKEN));
+    }
+    let file = format!("node.data_dir = '/srv/a#1'\nhttp.token = '{token}'\n");
+    assert!(!warnings(&Given::file(file)).concat().contains("comment"));
 }
 
 #[test]
