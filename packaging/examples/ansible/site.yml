@@ -1,4 +1,12 @@
 ---
+# The later plays leave out a host that is down, and go on with the others. The run then ends with an error.
+- name: Find the members that are down
+  hosts: aspen
+  gather_facts: false
+  tasks:
+    - name: Connect
+      ansible.builtin.ping:
+
 - name: Set up the members, one at a time
   hosts: aspen
   serial: 1

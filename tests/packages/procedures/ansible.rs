@@ -278,6 +278,7 @@ fn on_cluster(test: impl FnOnce(&mut ControlNode<'_>) + Send) {
             machine
         });
         let mut control = ControlNode::new(&machines, &package);
+        control.playbook("site.yml", &["--check"]);
         control.playbook("site.yml", &[]);
         test(&mut control);
         let logged = control.on_all("journalctl -o cat; cat /var/log/aspen/node.log");
@@ -309,5 +310,29 @@ fn tokens_are_rotated_and_a_fetched_backup_is_restored() {
     on_cluster(|control| {
         control.under_writes(ControlNode::rotate_tokens);
         control.restore_a_fetched_backup();
+    });
+}
+
+#[test]
+fn a_check_changes_nothing_and_a_first_host_that_is_down_is_left_out() {
+    on_cluster(|control| {
+        let unchanged = |printed: String| printed.matches(" changed=0 ").count();
+        assert_eq!(unchanged(control.playbook("site.yml", &["--check"])), 4);
+        control.variables["aspen_clients"] = json!({
+            "shop": {"token": "{{ vault_shop_token }}", "write": ["shop/"]},
+            "team-2": {"token": 12_345_678_901_234_567_u64, "write": ["quote\"/"]},
+        });
+        let has_client = |control: &ControlNode<'_>| {
+            control.on_all("grep -c team-2 /etc/aspen/config.toml || :")
+        };
+        assert_eq!(unchanged(control.playbook("site.yml", &["--check"])), 1);
+        assert_eq!(has_client(control), ["0"; 3]);
+
+        control.machines[0].ok("systemctl stop ssh aspen-node; pkill sshd || :");
+        control.playbook("backup.yml", &[]);
+        let backups = control.dir.path().join("backups").read_dir().unwrap();
+        assert_eq!(backups.count(), 1);
+        assert!(!control.try_playbook("site.yml", &[]).0);
+        assert_eq!(has_client(control), ["0", "1", "1"]);
     });
 }

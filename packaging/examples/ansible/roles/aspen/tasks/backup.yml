@@ -7,10 +7,12 @@
   delegate_to: localhost
   become: false
 
+# It is the login user's, because a fetch with become would pass the whole file through memory.
 - name: Create a private directory on the member
   ansible.builtin.tempfile:
     path: /var/tmp
     state: directory
+  become: false
   register: aspen_temporary
 
 - name: Make a backup, and fetch it
@@ -20,13 +22,12 @@
         argv: [aspenctl, backup, "{{ aspen_temporary.path }}/backup.db"]
       changed_when: true
 
-    # With become, the file passes through the module's result.
     - name: Fetch the backup
       ansible.builtin.fetch:
         src: "{{ aspen_temporary.path }}/backup.db"
         dest: "{{ aspen_backup_dir }}/aspen-{{ now(utc=true, fmt='%Y%m%d-%H%M%S') }}.db"
         flat: true
-      no_log: true
+      become: false
   always:
     - name: Remove the member's copy
       ansible.builtin.file:

@@ -2,8 +2,19 @@
 - name: Read the CA's certificate
   ansible.builtin.slurp:
     src: /etc/aspen-api/ca.crt
-  delegate_to: "{{ groups[aspen_group] | first }}"
-  register: aspen_ca
+  delegate_to: "{{ item }}"
+  loop: "{{ groups[aspen_group] }}"
+  loop_control:
+    break_when: aspen_copies.content is defined
+  register: aspen_copies
+  ignore_unreachable: true
+  failed_when: false
+
+- name: Make sure that a member has the CA's certificate
+  ansible.builtin.assert:
+    that: aspen_copies.results | selectattr('content', 'defined') | length > 0 or ansible_check_mode
+    fail_msg: No member that is up has the certificate.
+    quiet: true
 
 - name: Create the application's directory
   ansible.builtin.file:
@@ -13,7 +24,7 @@
 
 - name: Install the CA's certificate
   ansible.builtin.copy:
-    content: "{{ aspen_ca.content | b64decode }}"
+    content: "{{ aspen_copies.results | selectattr('content', 'defined') | map(attribute='content') | first | default('') | b64decode }}"
     dest: "{{ aspen_client_dir }}/ca.crt"
     mode: "0644"
 

@@ -28,7 +28,7 @@
         argv: "{{ aspen_join + ['--dry-run'] }}"
         stdin: "{{ aspen_cluster_file }}"
       register: aspen_plan
-      changed_when: false
+      changed_when: ansible_check_mode and aspen_plan.rc == 0 and (aspen_plan.stdout | from_json).status == "planned"
       check_mode: false
       no_log: true
 

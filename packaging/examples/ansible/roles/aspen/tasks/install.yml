@@ -4,6 +4,13 @@
     src: "{{ aspen_package }}"
     dest: /var/cache/aspen.deb
     mode: "0644"
+  register: aspen_package_copy
+
+- name: Leave the rest of a check out, because it depends on the new package
+  ansible.builtin.meta: end_role
+  when:
+    - ansible_check_mode
+    - aspen_package_copy is changed
 
 - name: Find out whether the package is new
   ansible.builtin.apt:

@@ -29,6 +29,8 @@
     headers:
       Authorization: Bearer {{ aspen_token }}
   register: aspen_status
+  check_mode: false
+  when: not ansible_check_mode or aspen_plan is not changed
   no_log: true
 
 - name: Restart the node

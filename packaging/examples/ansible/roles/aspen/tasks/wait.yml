@@ -9,3 +9,4 @@
   until: aspen_answer is succeeded
   retries: "{{ aspen_wait_seconds }}"
   delay: 1
+  when: not ansible_check_mode
