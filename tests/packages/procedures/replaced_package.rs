@@ -23,7 +23,12 @@ const SPEC: &str = "Name: aspen\nVersion: 0.0.9\nRelease: 1\nSummary: t\nLicense
 /// A machine with a legacy package that has the program, the unit and its environment file.
 pub(super) fn with_legacy_package(kind: Kind) -> Option<Host> {
     let host = legacy_node::machine(kind)?;
-    host.write("/root/old/usr/lib/systemd/system/aspen-node.service", UNIT);
+    install_legacy_package(&host, kind, UNIT);
+    Some(host)
+}
+
+pub(super) fn install_legacy_package(host: &Machine, kind: Kind, unit: &str) {
+    host.write("/root/old/usr/lib/systemd/system/aspen-node.service", unit);
     host.write(
         &format!("/root/old{VARIABLES}"),
         "ASPEN_STORAGE_BACKEND=redb\nASPEN_TEAM=storage\n",
@@ -37,15 +42,14 @@ pub(super) fn with_legacy_package(kind: Kind) -> Option<Host> {
             );
             host.write("/root/old/DEBIAN/conffiles", format!("{VARIABLES}\n"));
             host.ok("dpkg-deb -Zgzip --root-owner-group -b /root/old /root/legacy.deb");
-            host.dpkg("-i /root/legacy.deb");
+            host.ok("dpkg -i /root/legacy.deb");
         }
         Kind::Rpm => {
             host.write("/root/legacy.spec", SPEC);
             host.ok("rpmbuild --quiet -bb --define '_rpmdir /root' /root/legacy.spec");
-            host.rpm("-i /root/noarch/*.rpm");
+            host.ok("rpm --nodeps -i /root/noarch/*.rpm");
         }
     }
-    Some(host)
 }
 
 pub(super) fn packaged_node(host: &Host) -> LegacyNode<'_> {

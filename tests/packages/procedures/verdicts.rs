@@ -6,9 +6,9 @@ use common::rig::{Machine, Network, Part};
 use common::seed;
 
 use super::clusters::{members, voters};
-use super::legacy_node::{self, LegacyNode, UNITS, refused};
+use super::legacy_node::{self, LegacyNode, refused};
 use super::own_unit::with_unused_legacy_unit;
-use super::replaced_package::{journal_of, node_with};
+use super::replaced_package::{install_legacy_package, journal_of, node_with};
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::quick_starts::let_root_log_in;
 
@@ -216,18 +216,18 @@ fn upgrade_cluster(machines: &[Machine], kind: Kind) {
     let mut nodes = Vec::new();
     for (machine, id) in machines.iter().zip(1..) {
         legacy_node::prepare(machine);
-        machine.ok("mv /usr/local/bin/aspen-node /usr/bin");
         let dir = format!("/var/lib/aspen/data/node-{id}");
         let mut node =
             LegacyNode::member(machine, "aspen-node", &dir, ("cluster", id.into()), "aspen");
         node.port = 22000 + id;
         let flags = format!("--node-id {id} --http-addr 127.0.0.1:{}", node.port);
         let unit = legacy_node::usual_unit().replace("--node-id 1", &flags);
-        machine.write(&format!("{UNITS}/aspen-node.service"), unit);
+        install_legacy_package(machine, kind, &unit);
+        machine.ok("echo >/etc/default/aspen-node");
         node.start();
         let printed = machine.ok(match kind {
             Kind::Deb => "dpkg -i /root/this 2>&1",
-            Kind::Rpm => "rpm --nodeps -i /root/this 2>&1",
+            Kind::Rpm => "rpm --nodeps -U /root/this 2>&1",
         });
         assert!(
             printed.contains("stays down") && printed.contains("--cluster"),
@@ -242,8 +242,17 @@ fn upgrade_cluster(machines: &[Machine], kind: Kind) {
     follow(&machines[0], "aspen-node", &journal);
     nodes[0].write("later");
     let rows = nodes[0].rows.clone();
+    machines[0].ok(r#"aspenctl cluster-file /root/closed.toml
+           sed -i '1i token = "the-token-of-the-clients"' /root/closed.toml
+           aspenctl join /root/closed.toml --via 'ssh {host}' --yes"#);
     machines[2].reboot();
     assert_eq!(members(&machines[0]), voters([1, 2, 3]));
+    for (header, status) in [("", "401"), ("Bearer the-token-of-the-clients", "200")] {
+        machines[2].wait_until(&format!(
+            "curl -so /dev/null -w '%{{http_code}}' -H 'Authorization: {header}' \
+             localhost:22003/api/kv/later | grep -q {status}"
+        ));
+    }
     nodes[0].assert_exports_rows("");
     machines[0].ok("aspenctl rollback --via 'ssh {host}' --yes");
     for node in &mut nodes {
