@@ -28,7 +28,8 @@ fn words_in(text: &str, depth: usize) -> Vec<String> {
         .filter(|line| !line.trim_start().starts_with('#'));
     let mut words = Vec::new();
     for word in lines.flat_map(|line| line.split(is_separator)) {
-        let path = Path::new(word.trim_start_matches('-'));
+        // One dash is systemd's prefix. With two, the word is an option.
+        let path = Path::new(word.strip_prefix('-').unwrap_or(word));
         if depth > 0 && path.is_absolute() && is_shell_script(path) {
             words.extend(words_in(&read_text(path).unwrap_or_default(), depth - 1));
         }
@@ -101,6 +102,7 @@ mod tests {
             ("sh -c 'systemctl stop srv.mount'", true),
             (&format!("-{}", script.display()), true),
             ("mountpoint -q /srv", false),
+            ("-+/usr/bin/nsenter --mount --target 1 /bin/true", false),
         ] {
             let settings = UnitSettings::parse(&format!("ExecStopPost={command}"));
             assert_eq!(change_mounts(&settings, "Exec"), expected, "{command}");
