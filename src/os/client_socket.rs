@@ -4,8 +4,8 @@
 //! the request, and still read the response. A client that gives up closes it later. The kernel
 //! records both moments, so the difference shows even if this process did not run meanwhile.
 //!
-//! A client that has sent many requests at once is busy with the responses for much longer. If it had
-//! closed both sides, the first of these would have reset the connection.
+//! The acknowledgement of a response hides the moment of the close. So the connection remembers what it has
+//! seen before, for a client that has sent many requests at once.
 
 use std::mem::MaybeUninit;
 use std::os::fd::RawFd;
@@ -24,17 +24,20 @@ const CLOSE_WAIT: u8 = 8;
 /// tick only every 10 ms.
 const SAME_MOMENT: Duration = Duration::from_millis(20);
 /// How long such a client is assumed to wait. Its end would not show, because it has already closed.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The socket of a client, which the connection's task owns.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientSocket {
     descriptor: RawFd,
     /// TLS sends a record before it closes, which hides when the request ended. So any close counts.
     has_tls: bool,
     accepted: Moment,
-    /// Whether an earlier response on this connection has taken longer than [`PATIENCE`].
-    pub(crate) has_stalled: bool,
+    /// Whether the client was seen to close its side with its last request, and has got each response since
+    /// within [`PATIENCE`].
+    has_closed_early: bool,
+    /// Whether the present request may have waited behind an earlier one.
+    pub(crate) was_queued: bool,
 }
 
 /// What the socket says of its client.
@@ -54,7 +57,19 @@ impl ClientSocket {
             descriptor,
             has_tls,
             accepted: Moment::now(),
-            has_stalled: false,
+            has_closed_early: false,
+            was_queued: false,
+        }
+    }
+
+    /// Call this before each request. `previous` is the time that the previous response has taken, and
+    /// `is_buffered` says whether the request had been read by then.
+    pub(crate) fn begin_request(&mut self, previous: Option<Duration>, is_buffered: bool) {
+        self.was_queued = is_buffered || previous >= Some(SAME_MOMENT);
+        if previous >= Some(PATIENCE) {
+            self.has_closed_early = false;
+        } else if !self.has_closed_early && (self.was_queued || previous.is_none()) {
+            self.has_closed_early = matches!(self.client(), ClientState::DoneSending { .. });
         }
     }
 
@@ -69,13 +84,13 @@ impl ClientSocket {
         }
         let ago = |milliseconds: u32| Duration::from_millis(milliseconds.into());
         let since_request = ago(info.tcpi_last_data_recv);
-        let mut waited = since_request;
-        if !self.has_stalled {
-            waited = waited.min(ago(info.tcpi_last_data_sent));
-        }
         // The packet that closes a connection also counts as an acknowledgement.
         let since_close = ago(info.tcpi_last_ack_recv);
-        let is_reading = waited <= since_close + SAME_MOMENT && waited < PATIENCE;
+        let is_reading = if self.has_closed_early {
+            since_request.min(ago(info.tcpi_last_data_sent)) < PATIENCE
+        } else {
+            since_request <= since_close + SAME_MOMENT && since_request < PATIENCE
+        };
         if info.tcpi_state != CLOSE_WAIT || self.has_tls || !is_reading {
             return ClientState::Gone;
         }

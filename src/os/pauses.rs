@@ -84,7 +84,7 @@ pub(crate) async fn watch() {
 }
 
 /// A moment in the life of the process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Duration);
 
 impl Moment {

@@ -106,6 +106,29 @@ fn pipelined_writes_are_done_although_the_client_has_closed_its_sending_side() {
     });
 }
 
+/// A proxy, or any round trip, hides that the client has closed both sides.
+#[test(slow)]
+fn a_pipelined_write_is_dropped_if_its_client_gives_up_while_an_earlier_one_waits() {
+    let cluster = Cluster::slow_to_elect(&["sqlite"; 2]).started();
+    let (node, follower) = (cluster.address(cluster.leader()), cluster.followers()[0]);
+    put(node, "key", "current");
+    let mut stream = connect(node);
+    cluster.pause(follower);
+    sleep(Duration::from_millis(50));
+    let request = |key| {
+        format!("PUT /api/raw/{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx")
+    };
+    stream
+        .write_all((request("other") + &request("key")).as_bytes())
+        .unwrap();
+    sleep(Duration::from_millis(150));
+    let mut abandoned = leave(stream);
+    sleep(Duration::from_millis(50));
+    cluster.resume(follower);
+    abandoned.read_to_end(&mut Vec::new()).unwrap();
+    assert_eq!(value(node, "key").unwrap(), "current");
+}
+
 #[test(slow)]
 fn a_write_is_dropped_if_its_client_gives_up_during_a_brief_hang() {
     let cluster = Cluster::all(&["sqlite"]);

@@ -120,6 +120,7 @@ pub(super) async fn drive<S>(
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let activity = SharedActivity::new(Mutex::new(Activity::new()));
+    activity.lock().socket = socket;
     let io = TokioIo::new(TrackedStream {
         stream,
         activity: activity.clone(),
@@ -131,7 +132,6 @@ pub(super) async fn drive<S>(
     let service = service_fn(move |request| {
         respond(
             request,
-            socket,
             router.clone(),
             Arc::clone(&guard),
             service_activity.clone(),
@@ -207,18 +207,14 @@ fn count_refusal(error: &hyper::Error) {
 /// Admits and routes a request, and tracks the bodies of the request and the response.
 fn respond(
     mut request: Request<Incoming>,
-    mut socket: Option<ClientSocket>,
     mut router: Router,
     guard: Arc<RequestGuard>,
     activity: SharedActivity,
     timeouts: Timeouts,
 ) -> impl Future<Output = Result<Response<ResponseBody>, !>> + use<> {
-    if let Some(socket) = &mut socket {
-        socket.has_stalled = activity.lock().has_stalled;
-    }
-    let arrival = Arrival::on(socket, request.headers());
     let has_no_body = request.body().is_end_stream();
     activity.lock().begin_request(has_no_body);
+    let arrival = Arrival::on(activity.lock().socket, request.headers());
     let mut owner_check = None;
     let admitted = guard.admit(&mut request).map(|check| owner_check = check);
     activity.lock().is_watch = has_no_body && request.uri().path() == watch::PATH;

@@ -51,6 +51,7 @@ impl Requester {
         }
         let follows_short_pause = waited.has(Pause::Short, LONGEST_BACKLOG);
         let may_be_late = follows_short_pause
+            || self.socket.is_some_and(|socket| socket.was_queued)
             || waited.has(Pause::Brief, USUAL_BACKLOG)
             || waited.length() >= Pause::Brief.length();
         // The request has not waited long, so skip the system call that examines the socket.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Timeouts;
-use crate::os::client_socket::PATIENCE;
+use crate::os::client_socket::ClientSocket;
 
 /// A poll ends with the write that brings it to this size, which takes a fraction of a millisecond
 /// to encode and to encrypt.
@@ -61,8 +61,9 @@ pub(super) struct Activity {
     pub(super) has_unread_input: bool,
     /// The request is a watch, which ends when the client closes its side.
     pub(super) is_watch: bool,
-    /// A response has taken longer than a client that has closed its side is assumed to wait.
-    pub(super) has_stalled: bool,
+    pub(super) socket: Option<ClientSocket>,
+    /// The time that the last response has taken.
+    last_response: Option<Duration>,
     pub(super) poll: CurrentPoll,
 }
 
@@ -77,14 +78,17 @@ impl Activity {
             delivery_deadline: None,
             has_unread_input: false,
             is_watch: false,
-            has_stalled: false,
+            socket: None,
+            last_response: None,
             poll: CurrentPoll::default(),
         }
     }
 
     pub(super) fn enter(&mut self, stage: Stage) {
         let now = Instant::now();
-        self.has_stalled |= self.stage == Stage::Responding && now - self.since >= PATIENCE;
+        if self.stage == Stage::Responding {
+            self.last_response = Some(now - self.since);
+        }
         (self.stage, self.since) = (stage, now);
     }
 
@@ -109,6 +113,9 @@ impl Activity {
 
     /// Records that the head of a request is complete.
     pub(super) fn begin_request(&mut self, has_no_body: bool) {
+        if let Some(socket) = &mut self.socket {
+            socket.begin_request(self.last_response, self.stage == Stage::Idle);
+        }
         self.enter(Stage::Responding);
         self.body_awaited_since = None;
         self.body_expired = false;
