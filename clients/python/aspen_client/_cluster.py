@@ -53,6 +53,8 @@ AFTER = "Idempotency-After"
 LIVEZ = Request("GET", "/livez", {}, b"")
 # Seconds for which a node may be silent in a roll call. It is only skipped after that.
 ROLL_CALL_TIMEOUT = 1.0
+# How often a load balancer is asked for a node that is not behind.
+TRIES_FOR_INDEX = 8
 Work = Callable[[], Coroutine[Any, Any, object]]
 OnFailure = Callable[[AspenError], None]
 
@@ -275,7 +277,10 @@ class Cluster(ABC):
         """
         index = self.observed.fresh_index()
         if index is None:
-            raw = await self.exchange(endpoint, LIVEZ, deadline, seconds, 0)
+            for _ in range(TRIES_FOR_INDEX if len(self.endpoints) == 1 else 1):
+                raw = await self.exchange(endpoint, LIVEZ, deadline, seconds, 0)
+                if not raw.is_behind:
+                    break
             # A node that is starting does not tell.
             index = parse_index(raw.index)
             if not raw.is_behind:

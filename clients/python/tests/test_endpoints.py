@@ -29,6 +29,18 @@ class Endpoints(WithClient):
         endpoints = [Proxy(self, self.node, cut_off).address, self.node.address]
         self.connect(endpoints, timeout=LONG).put("k", "v")
 
+    def test_a_balancer_is_asked_again_for_a_node_that_is_not_behind(self):
+        def first_cut_off(request, forward):
+            if request.path != "/livez":
+                return refusals.pop() if refusals else forward()
+            status, headers, body = forward()
+            return status, headers | (behind.pop() if behind else {}), body
+
+        behind, refusals = [{"Aspen-Index": 1, "Aspen-Behind": "true"}], [NO_LEADER]
+        for _ in range(2 * FEW_RECORDS):
+            self.node.client.put("other", "")
+        Proxy(self, self.node, first_cut_off).client.put("k", "v")
+
     def test_endpoints_of_two_clusters_are_refused_before_any_write(self):
         client = self.connect([self.node.address, self.stranger.address], timeout=LONG)
         for _ in range(2):

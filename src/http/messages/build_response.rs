@@ -98,3 +98,8 @@ impl AsRef<[u8]> for BudgetedBytes {
         &self.bytes
     }
 }
+
+/// Has the client connect again, so that a balancer of connections can give it another node.
+pub(crate) fn end_connection(headers: &mut axum::http::HeaderMap) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+}

@@ -293,6 +293,9 @@ impl IntoResponse for ApiError {
         if Self::has_retry_after(status) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);
         }
+        if matches!(code, Code::NoLeader | Code::NotMember) {
+            build_response::end_connection(headers);
+        }
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, BEARER);
         }

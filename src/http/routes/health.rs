@@ -185,6 +185,7 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
         headers.insert(ASPEN_INDEX, applied.index.into());
         if node.may_be_behind() {
             headers.insert("aspen-behind", header::HeaderValue::from_static("true"));
+            build_response::end_connection(headers);
         }
     }
     Ok(response)

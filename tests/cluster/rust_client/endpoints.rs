@@ -1,7 +1,7 @@
 //! Whom the library and `aspenctl` believe, when their endpoints disagree.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use aspen_client::{Batch, Client, ErrorKind};
 use common::client::{eventually, put, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::node::{get, request};
+use common::previous_release::previous_release;
 use common::{Run, ctl, ctl_at};
 
 use super::{SECOND, client_of, failure};
@@ -62,6 +63,55 @@ fn a_first_endpoint_that_is_cut_off_or_removed_makes_no_write_fail() {
         let written = ctl_on(&nodes, &["put", "key", "by the command"]);
         assert_eq!(written.code, 0, "{written:?}");
     }
+}
+
+#[test(slow)]
+fn a_balancer_of_connections_that_begins_with_a_cut_off_member_makes_no_write_fail() {
+    let mut cluster = forgetful(&["sqlite"; 3]);
+    put(cluster.address(1), "key", "first");
+    cluster
+        .ids()
+        .iter()
+        .for_each(|id| _ = cluster.cluster_id(*id));
+    cluster.stop(1);
+    start_cut_off(&mut cluster, 1);
+    write_others(cluster.address(2), 2 * RECORDS);
+    let nodes = [1, 2].map(|id| cluster.address(id));
+    let balancer = || {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            for (client, node) in listener.incoming().zip(nodes.into_iter().cycle()) {
+                let ends = [client.unwrap(), TcpStream::connect(node).unwrap()];
+                for from in [0, 1] {
+                    let [mut from, mut to] =
+                        [from, 1 - from].map(|it| ends[it].try_clone().unwrap());
+                    std::thread::spawn(move || {
+                        io::copy(&mut from, &mut to).and_then(|_| to.shutdown(Shutdown::Write))
+                    });
+                }
+            }
+        });
+        address
+    };
+    client_on(&[balancer()])
+        .put("key", "by the library")
+        .unwrap();
+    let written = ctl_at(balancer(), &["put", "key", "by the command"]);
+    assert_eq!(written.code, 0, "{written:?}");
+}
+
+#[test(slow)]
+fn a_cluster_of_the_previous_release_is_told_apart_too() {
+    let Some(program) = previous_release() else {
+        return;
+    };
+    let mut old = Cluster::new(&["sqlite"]);
+    old.program = program;
+    let clusters = [old.started(), Cluster::all(&["sqlite"])];
+    clusters.iter().for_each(|it| _ = it.cluster_id(1));
+    let nodes = clusters.each_ref().map(|it| it.address(1));
+    assert_eq!(ctl_on(&nodes, &["put", "key", "value"]).code, 69);
 }
 
 #[test(slow)]

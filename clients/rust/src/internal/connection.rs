@@ -21,7 +21,7 @@ use ureq::http::{HeaderMap, StatusCode};
 
 use super::cause::{Cause, Doubt};
 use super::endpoint_states::EndpointStates;
-use super::observed::{CLUSTER, FRESH, Observed, index_in, is_behind, text_in};
+use super::observed::{CLUSTER, FRESH, Observed, RUN, index_in, is_behind, text_in};
 use super::request::{
     Answer, BRIEF_TIMEOUT, HttpRequest, Idempotency, STALE, Sender, WATCH_PATH, Wait,
 };
@@ -37,6 +37,8 @@ const MAX_TARGET_BYTES: usize = 16 << 10;
 
 /// How often a load balancer is asked for a certain node. It has one of at most ten members.
 const TRIES_FOR_RUN: usize = 100;
+/// How often a load balancer is asked for a node that is not behind. Most of them are not.
+const TRIES_FOR_INDEX: usize = 8;
 
 /// The request for a node's status.
 pub const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
@@ -161,6 +163,11 @@ impl Connection {
     /// Asks all endpoints for their cluster and their index, and prefers those that are up to date.
     fn roll_call(&self) -> Result<(), Error> {
         let responses = self.side_by_side(|it| livez(&self.sender, it, Wait::Brief));
+        // A node of 1.1.0 names its cluster only in its status.
+        let is_unnamed = |it: &HeaderMap| index_in(it).is_some() && !it.contains_key(RUN);
+        if responses.iter().flatten().any(is_unnamed) {
+            return self.statuses(Wait::Brief).map(drop);
+        }
         let mut all = Vec::from_iter(self.endpoints.iter().zip(&responses));
         all.sort_by_key(|(_, headers)| headers.as_ref().map_or(2, |it| u8::from(is_behind(it))));
         let responding = all
@@ -492,8 +499,13 @@ impl<'a> Call<'a> {
         if let Some(index) = self.connection.observed.lock().fresh_index() {
             return Ok(Some(index));
         }
-        let headers = livez(sender, endpoint, wait)?;
+        let mut headers = livez(sender, endpoint, wait)?;
         let connection = self.connection;
+        for _ in 1..TRIES_FOR_INDEX {
+            if is_behind(&headers) && connection.endpoints.len() == 1 {
+                headers = livez(sender, endpoint, wait)?;
+            }
+        }
         if is_behind(&headers) && connection.endpoints.len() > 1 && connection.roll_call().is_ok() {
             return Ok(connection.observed.lock().fresh_index());
         }
