@@ -186,14 +186,18 @@ impl ProcessTree {
         self.signal_those(signal, |_| true);
     }
 
-    /// Stops the processes first, because the child of one that forks during the search would be missed.
+    /// Stops the processes first, because the child of one that forks during the search would be missed. That
+    /// includes those which get no signal, so that no parent sees its child stopped.
     fn signal_those(&self, signal: Signal, is_meant: impl Fn(Pid) -> bool) {
+        if !self.ids().into_iter().any(&is_meant) {
+            return;
+        }
         let mut stopped = Vec::new();
         loop {
             let known = stopped.len();
             for id in self.ids() {
                 // It may have ended meanwhile, or be another user's.
-                if !stopped.contains(&id) && is_meant(id) && kill(id, Signal::SIGSTOP).is_ok() {
+                if !stopped.contains(&id) && kill(id, Signal::SIGSTOP).is_ok() {
                     stopped.push(id);
                 }
             }
@@ -201,11 +205,11 @@ impl ProcessTree {
                 break;
             }
         }
-        for signal in [signal, Signal::SIGCONT] {
-            // Children first, so that no parent sees one stopped.
-            for id in stopped.iter().rev() {
-                let _ = kill(*id, signal);
-            }
+        for id in stopped.iter().filter(|id| is_meant(**id)) {
+            let _ = kill(*id, signal);
+        }
+        for id in stopped.iter().rev() {
+            let _ = kill(*id, Signal::SIGCONT);
         }
     }
 
