@@ -169,8 +169,8 @@ impl SettingKind {
     }
 
     /// For a variable. In an environment file, systemd reads `"value" #comment` as `value#comment`.
-    pub(crate) fn joined_comment(&self, raw: Raw<'_>) -> Option<Diagnostic> {
-        let text = words::bare(raw.text()?);
+    pub(crate) fn joined_comment(&self, value: &Value) -> Option<Diagnostic> {
+        let text = value.as_str()?;
         let cause = "has a #, and so may end in a comment";
         let has_hash = |path: &&Path| path.as_os_str().as_encoded_bytes().contains(&b'#');
         let outermost = Path::new(text).ancestors().filter(has_hash).last()?;

@@ -321,7 +321,7 @@ impl ConfigSource {
             Ok(Reading { value, diagnostic }) => {
                 let is_variable = matches!(origin, Origin::Environment(_));
                 let diagnostic =
-                    diagnostic.or_else(|| kind.joined_comment(raw).filter(|_| is_variable));
+                    diagnostic.or_else(|| kind.joined_comment(&value).filter(|_| is_variable));
                 return Some(Fragment {
                     key,
                     path,

@@ -106,7 +106,8 @@ impl<'a> RowDecoder<'a> {
             None if let Some(field) = row.other_field => {
                 Err(format!("is missing, but its row has the field {field:?}"))
             }
-            Some(Value::Null) | None if is_foreign => Ok(String::new()),
+            Some(Value::Null) if is_foreign => Ok(String::new()),
+            None if row.marked_by.unwrap_or(format) == ImportFormat::Etcd => Ok(String::new()),
             None => Err("is missing".to_owned()),
             Some(value) => text_of(value, format != ImportFormat::Json),
         };

@@ -145,6 +145,7 @@ fn what_is_not_text_is_named_and_the_other_rows_are_imported() {
         (r#"{"key":"a","value":null}"#, r#""a" is null"#),
         (r#"{"key":"a","value":{}}"#, r#""a" is an object"#),
         (r#"{"key":"a"}"#, r#""a" is missing"#),
+        (r#"{"key":"a","flags":0}"#, r#""a" is missing"#),
         (r#"{"Key":"a","Size":1}"#, r#""a" is missing"#),
         (r#"{"key":1,"value":""}"#, "its key is a number"),
         (
