@@ -76,6 +76,7 @@ impl ClientSocket {
     /// Call this only after the whole request has arrived. If the node has closed the socket itself,
     /// nobody waits for the response, and the result does not matter.
     pub(crate) fn client(self) -> ClientState {
+        let now = Moment::now();
         let Ok(info) = tcp_info(self.descriptor) else {
             return ClientState::Gone;
         };
@@ -94,7 +95,8 @@ impl ClientSocket {
         if info.tcpi_state != CLOSE_WAIT || self.has_tls || !is_reading {
             return ClientState::Gone;
         }
-        let since = self.accepted.min(Moment::now().before(since_request));
+        // The request may be a tick of the kernel's clock older than it seems.
+        let since = self.accepted.min(now.before(since_request + SAME_MOMENT));
         ClientState::DoneSending { since }
     }
 }
