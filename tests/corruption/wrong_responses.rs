@@ -240,6 +240,7 @@ fn no_response_is_wrong(backends: &[&'static str], trials: &[Trial]) {
         for (content, path) in &intact {
             std::fs::write(path, content).unwrap();
         }
+        common::forget_positions(&cluster.dir);
     }
     println!("The node has noticed {noticed} of {} faults", trials.len());
     assert!(noticed > 0);

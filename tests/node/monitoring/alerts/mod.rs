@@ -295,9 +295,9 @@ fn an_old_backup_and_an_old_scrub_fire() {
     }
     wait_for(address, "aspen_last_scrub_timestamp_seconds", |it| it > 0.0);
     let mut recording = Recording::of(&[address]);
-    recording.began += 1.9 * DAY;
-    recording.assert_fired(&[], "within two days");
-    recording.began += 1.2 * DAY;
+    recording.began += 1.1 * DAY;
+    recording.assert_fired(&[], "while the next night's backup may be under way");
+    recording.began += 2.0 * DAY;
     recording
         .idle(121)
         .assert_fired(&["AspenBackupOld", "AspenScrubOld"], "after three days");
