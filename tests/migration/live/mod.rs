@@ -37,7 +37,8 @@ fn launch(dir: &Path, hold: &Hold) -> Launch {
 /// A node that has taken the writes of [`change`], and has not begun to copy.
 fn changed(dir: &Path) -> (Hold, Node, SocketAddr) {
     let hold = Hold::at(COPY);
-    let mut node = launch(dir, &hold).start();
+    let launch = launch(dir, &hold).env("ASPEN_TEST_KEEP_FOR_REPAIR", "1");
+    let mut node = launch.start();
     let address = node.ready();
     hold.run_to(COPY);
     change(address);
