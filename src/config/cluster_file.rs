@@ -2,9 +2,6 @@
 //!
 //! People edit it, and copy it through Windows. So it is read as leniently as a configuration file, and
 //! each value is one line. No message shows a secret.
-//!
-//! Release 0.5.0 refuses a key that it does not know, and must still read what this one writes. So newer
-//! keys are written behind [`NEWER_KEY`], which is a comment to that release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -19,7 +16,8 @@ use super::keys::value_types::Raw;
 use super::values::Secret;
 use crate::input::{address, encoding, invisible, words};
 
-const NEWER_KEY: &str = "#:";
+/// Releases up to 1.1.0 wrote some keys behind this mark, as if they were comments.
+const KEY_MARK: &str = "#:";
 const KEYS: [&str; 12] = [
     "secret",
     "admin_token",
@@ -101,7 +99,7 @@ impl ClusterFile {
 
     /// The error says what is wrong, and what was expected.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = with_newer_keys(&encoding::decode(bytes).map_err(|error| error.to_string())?);
+        let text = without_key_marks(&encoding::decode(bytes).map_err(|error| error.to_string())?);
         let document = Document::parse(text.as_str()).map_err(|error| {
             let start = error.span().map_or(text.len(), |span| span.start);
             let line = text.get(..start).unwrap_or(&text).matches('\n').count() + 1;
@@ -200,7 +198,7 @@ impl ClusterFile {
             );
             add("Its private key.", "ca_key", Some(&BASE64.encode(&ca.key)));
         }
-        text += &self.newer_keys();
+        text += &self.names_and_history();
         text += "\n# Members reach each other at `peer`. Add http = \"HOST:PORT\" to choose the port of an API.\n[members]\n";
         for (id, line) in &self.members {
             let http = line
@@ -217,11 +215,10 @@ impl ClusterFile {
         text
     }
 
-    fn newer_keys(&self) -> String {
+    fn names_and_history(&self) -> String {
         let mut text = format!(
-            "\n# A line that begins with {NEWER_KEY} is a setting too.\n\
-             # Further host names and addresses for the certificates, such as a load balancer's.\n\
-             {NEWER_KEY} names = {}\n\
+            "\n# Further host names and addresses for the certificates, such as a load balancer's.\n\
+             names = {}\n\
              \n# Do not edit these. They tell your changes from a file that is out of date.\n",
             toml_edit::Array::from_iter(&self.names)
         );
@@ -244,21 +241,17 @@ impl ClusterFile {
             ),
         ] {
             if let Some(value) = value {
-                let _ = writeln!(
-                    text,
-                    "{NEWER_KEY} {name} = {}",
-                    toml_edit::Value::from(value)
-                );
+                let _ = writeln!(text, "{name} = {}", toml_edit::Value::from(value));
             }
         }
         text
     }
 }
 
-/// `text` without [`NEWER_KEY`] before the keys. Other comments stay, also if they begin like that.
-fn with_newer_keys(text: &str) -> String {
+/// `text` without [`KEY_MARK`] before the keys. Other comments stay, also if they begin like that.
+fn without_key_marks(text: &str) -> String {
     let lines = text.split_inclusive('\n').map(|line| {
-        let rest = line.trim_start().strip_prefix(NEWER_KEY).unwrap_or(line);
+        let rest = line.trim_start().strip_prefix(KEY_MARK).unwrap_or(line);
         let name = rest.split_once('=').map(|(name, _)| words::name(name));
         if name.is_some_and(|name| KEYS.contains(&name.as_str())) {
             rest
@@ -481,22 +474,13 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_release_finds_only_its_own_keys() {
-        let text = sample().to_text();
-        let document = Document::parse(text.as_str()).unwrap();
-        let keys: Vec<_> = document.iter().map(|(key, _)| key).collect();
-        assert_eq!(
-            keys,
-            [
-                "secret",
-                "admin_token",
-                "ca_certificate",
-                "ca_key",
-                "members"
-            ]
-        );
-        let edited = text.replace("#: names", "#: see the wiki\nnames");
-        assert_eq!(ClusterFile::parse(edited.as_bytes()).unwrap(), sample());
+    fn keys_behind_a_mark_are_read_and_other_comments_are_not() {
+        let mut text = sample().to_text();
+        assert!(!text.contains("#:"), "{text}");
+        for key in ["names", "second_admin_token", "cluster_id", "history"] {
+            text = text.replace(&format!("\n{key}"), &format!("\n#: see the wiki\n#: {key}"));
+        }
+        assert_eq!(ClusterFile::parse(text.as_bytes()).unwrap(), sample());
     }
 
     #[test]

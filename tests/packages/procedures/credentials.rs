@@ -104,7 +104,7 @@ fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
         assert_eq!(status_with(first, &old), "401 401 401");
         assert_eq!(status_with(first, &new), "200 200 200");
         for machine in machines {
-            let without_history = "grep -v '^#: history'";
+            let without_history = "grep -v '^history'";
             run(
                 machine,
                 &format!(
