@@ -8,7 +8,7 @@
 groups:
   - name: aspen
     rules:
-      # A series for each cluster that has a running member. Nodes of 1.0.0 do not export their membership.
+      # A series for each cluster that has a running member.
       - record: cluster_id:aspen_raft_has_leader:max
         expr: >
           max by (job, cluster, cluster_id) (

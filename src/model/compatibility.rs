@@ -11,7 +11,7 @@
 
 /// The lowest and the highest version of the peer protocol ([`peer`](crate::protocol::peer)) that this
 /// release speaks. The lowest is the highest of the previous release.
-const PROTOCOLS: [u32; 2] = [4, 5];
+const PROTOCOLS: [u32; 2] = [5, 6];
 
 /// The highest feature level that this release reads. A cluster begins at level 0. Level 1 has
 /// transactions and expiry.

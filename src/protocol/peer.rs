@@ -5,6 +5,8 @@
 //!
 //! Decoding checks only the structure of a message: its content may still be false.
 
+mod previous;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +83,7 @@ pub struct Hello {
     /// The IDs in the membership at `members_at`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<u64>,
-    /// Whether the sender can read [`Verdict::Replaced`], as all since release 1.1.0 can.
+    /// Always set. Without it, a node of protocol 5 sends [`Verdict::Barred`] for [`Verdict::Replaced`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_replaced: bool,
 }
@@ -177,12 +179,10 @@ pub(crate) enum Call {
         /// The entry that the next leader must have.
         last_log_id: Option<LogId>,
     },
-    /// Writes that a node forwards to the leader; answered by [`PeerResponse::Written`].
-    Write(Vec<Request>),
-    /// Asks the leader which entry must be applied before a read; answered by
-    /// [`PeerResponse::ReadIndex`]. Nodes send [`Call::ReadIndexWithVote`] instead, but the numbers of the
-    /// later variants depend on this one.
-    ReadIndex,
+    /// No node sends this. The numbers of the later variants depend on it.
+    Unused3,
+    /// As [`Call::Unused3`].
+    Unused4,
     /// An operator's command for the leader; answered by [`PeerResponse::Commanded`].
     Command(Command),
     /// As [`Call::ReadIndex`], but the leader may rely on its lease instead of asking a majority.
@@ -197,13 +197,14 @@ pub(crate) enum Call {
     Compared(Comparison),
     /// Asks for the receiver's condition; answered by [`PeerResponse::Condition`].
     Condition,
-    /// As [`Call::ReadIndex`], with the sender's last vote.
-    ReadIndexWithVote(Option<Vote>),
+    /// Asks the leader which entry must be applied before a read, and gives the sender's last vote;
+    /// answered by [`PeerResponse::ReadIndex`].
+    ReadIndex(Option<Vote>),
     /// Asks for the receiver's last vote; answered by [`PeerResponse::LastVote`].
     LastVote,
-    /// As [`Call::Write`]. An idempotent write may have an index that was committed before its first
-    /// copy was sent. From protocol 5 on.
-    WriteAfter(Vec<(Request, Option<u64>)>),
+    /// Writes that a node forwards to the leader; answered by [`PeerResponse::Written`]. An idempotent
+    /// write may have an index that was committed before its first copy was sent.
+    Write(Vec<(Request, Option<u64>)>),
 }
 
 /// A node's report on itself, for an operator who queries another node.
@@ -361,6 +362,8 @@ pub(crate) enum CommandRefusal {
     NotYet(String),
     /// The command may or may not take effect.
     Unconfirmed,
+    /// Nothing was done: the node that is to be added does not answer.
+    NewcomerUnreachable(String),
 }
 
 /// The result of a leadership transfer.

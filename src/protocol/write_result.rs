@@ -27,7 +27,8 @@ pub(crate) enum WriteResult {
     Locked(String),
     /// Nothing was done: the leader's disk does not answer.
     Stalled(String),
-    /// Nothing was done: the cluster may have forgotten an earlier copy of the write. Only the
-    /// response to a `WriteAfter` has this.
+    /// Nothing was done: the cluster may have forgotten an earlier copy of the write.
     Forgotten,
+    /// Nothing was done: the leader's data is corrupt, so it cannot decide this write.
+    Corrupt(String),
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::protocol::api::corruption::CORRUPT;
 use crate::store::StorageError;
 use crate::telemetry::Chain;
 use crate::telemetry::storage_failure::{self, Operation};
@@ -72,16 +71,6 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// The error for a leader's `WriteResult::Stalled`. The peer protocol has no separate result for
-    /// corruption, so a corrupt leader also sends `Stalled`, and only the text of `reason` tells the two
-    /// apart.
-    pub(super) fn stalled_leader(reason: String) -> Self {
-        if reason.contains(CORRUPT) {
-            return Self::CorruptLeader(reason);
-        }
-        Self::Stalled(reason)
-    }
-
     /// Whether the request was refused only because a live migration has not switched to SQLite yet.
     pub(crate) fn waits_for_switch(&self) -> bool {
         matches!(self, Self::Storage(reason) if matches!(**reason, StorageError::Migrating))
@@ -100,6 +89,9 @@ pub enum CommandError {
     /// The command is not complete yet. A later retry may succeed.
     #[error("{0}")]
     NotYet(String),
+    /// Nothing was done: the node that is to be added does not answer.
+    #[error("{0}")]
+    NewcomerUnreachable(String),
     /// The outcome is unknown, for example after a timeout, a lost connection or a change of
     /// leader: the command may or may not take effect.
     #[error("the command was not confirmed; it may still take effect: look at /status")]
@@ -146,14 +138,5 @@ mod tests {
             assert_eq!(logged[0]["fields"]["ASPEN_OPERATION"], "scrub");
             assert_eq!(logged[0]["fields"]["ASPEN_PATH"], path);
         }
-    }
-
-    #[test]
-    fn corruption_in_the_words_of_a_leader_becomes_a_variant() {
-        let corrupt = "on node 2, the state machine is damaged (a flipped bit)";
-        let error = RequestError::stalled_leader(corrupt.into());
-        assert!(matches!(error, RequestError::CorruptLeader(_)));
-        let error = RequestError::stalled_leader("on node 2, the disk is slow".into());
-        assert!(matches!(error, RequestError::Stalled(_)));
     }
 }

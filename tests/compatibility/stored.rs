@@ -104,7 +104,7 @@ fn a_cluster_starts_on_the_data_of_an_earlier_release_and_a_lagging_member_catch
 
 /// Only this log line shows that a node was not upgraded. The old node itself just finds no leader.
 #[test]
-fn a_peer_of_release_0_1_0_is_refused_and_the_log_names_its_release() {
+fn a_peer_of_release_0_1_0_is_refused_and_logged() {
     let message = include_str!("../fixtures/messages/protocol-1.txt").trim();
     let digits = message.strip_prefix("Hello ").unwrap();
     let digits = digits.as_bytes().chunks(2).map(std::str::from_utf8);
@@ -124,7 +124,7 @@ fn a_peer_of_release_0_1_0_is_refused_and_the_log_names_its_release() {
         let _ = stream.write_all(&framed);
         let _ = stream.shutdown(Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
-        cluster.logged(1, "it is of release 0.1.0") > 0
+        cluster.logged(1, "it does not speak TLS 1.3 as nodes do") > 0
     });
 }
 

@@ -65,11 +65,11 @@ impl Batch {
         let mut body = json!({ "set": [], "delete": self.deletes });
         body["set"] = puts.collect();
         if !self.conditions.is_empty() {
-            // Null stands for an absent key: release 0.7.0 knows no other spelling.
-            let conditions = self.conditions.iter();
-            body["expect"] = conditions
-                .map(|(key, value)| json!({ "key": key, "value": value }))
-                .collect();
+            let conditions = self.conditions.iter().map(|(key, value)| match value {
+                Some(value) => json!({ "key": key, "value": value }),
+                None => json!({ "key": key, "absent": true }),
+            });
+            body["expect"] = conditions.collect();
         }
         let body = body.to_string();
         let bytes = body.len();

@@ -186,7 +186,7 @@ impl SettingKind {
     }
 
     /// Quotes may be part of a secret. They are in a string of TOML. They stay in the cluster's
-    /// secret too, because nodes of release 0.2.0 keep them, and would refuse this node.
+    /// secret too, because the other members keep them, and would refuse this node.
     fn read_secret(&self, raw: Raw<'_>) -> Result<Reading, ParseError> {
         let literal = words::trim(raw.text().ok_or(ParseError::Invalid)?);
         let bare = words::bare(literal);

@@ -438,6 +438,8 @@ fn known_corruption(client: &Client) -> Option<String> {
     let response = client.send(endpoint, HttpRequest::get("/health")).ok()?;
     let body = response.into_body().read_to_vec().ok()?;
     let health: serde_json::Value = serde_json::from_slice(&body).ok()?;
-    let problem = health["checks"]["data"]["message"].as_str()?;
-    problem.starts_with(CORRUPT).then(|| problem.to_owned())
+    let check = &health["checks"]["data"];
+    let problem = check["message"].as_str()?;
+    // The previous release has only the words.
+    (check["corrupt"] == true || problem.starts_with(CORRUPT)).then(|| problem.to_owned())
 }

@@ -342,9 +342,10 @@ impl From<aspen_client::Error> for CtlError {
                 status,
                 code,
                 mut message,
+                detail,
                 ..
             } => {
-                let kind = RefusalKind::parse(status, &code, &message);
+                let kind = RefusalKind::parse(status, &code, detail.as_deref(), &message);
                 // A node that says "nothing was done" speaks only of the attempt that it refuses.
                 if doubt == Doubt::EarlierAttempt && matches!(status, 401 | 403 | 500 | 503 | 507) {
                     message += "; an earlier attempt was not confirmed, and may still take effect";

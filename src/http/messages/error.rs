@@ -15,7 +15,7 @@ use super::build_response;
 use crate::input::excerpt::excerpt;
 use crate::os::exit::Exit;
 use crate::protocol::api::corruption::CORRUPT;
-use crate::protocol::api::responses::{Failure, Reason};
+use crate::protocol::api::responses::{Failure, NEWCOMER_DETAIL, Reason};
 use crate::raft::{CommandError, RequestError, WatchError};
 use crate::store::StorageError;
 use crate::telemetry::counters::Count;
@@ -130,6 +130,7 @@ static COUNTS: [Count; Code::ALL.len()] = [const { Count::new() }; Code::ALL.len
 pub struct ApiError {
     code: Code,
     message: Cow<'static, str>,
+    detail: Option<&'static str>,
     is_counted: bool,
 }
 
@@ -155,6 +156,7 @@ impl ApiError {
         Self {
             code,
             message,
+            detail: None,
             is_counted: true,
         }
     }
@@ -194,10 +196,12 @@ impl ApiError {
         if self.is_counted {
             self.code.count();
         }
-        let (code, message) = (self.code.name().into(), self.message);
-        Failure {
-            error: Reason { code, message },
-        }
+        let error = Reason {
+            code: self.code.name().into(),
+            message: self.message,
+            detail: self.detail.map(Cow::Borrowed),
+        };
+        Failure { error }
     }
 
     /// The error code.
@@ -269,6 +273,12 @@ impl From<CommandError> for ApiError {
             CommandError::NoMember(_) => Code::NoSuchMember,
             CommandError::Refused(_) => Code::Refused,
             CommandError::NotYet(_) => Code::NotYet,
+            CommandError::NewcomerUnreachable(reason) => {
+                return Self {
+                    detail: Some(NEWCOMER_DETAIL),
+                    ..Self::new(Code::NotYet, reason)
+                };
+            }
             CommandError::Unconfirmed => Code::CommandUnconfirmed,
         };
         Self::new(code, error.to_string())
@@ -338,6 +348,17 @@ mod tests {
     fn corruption_of_the_leader_has_its_own_code() {
         let error = RequestError::CorruptLeader("any words".into());
         assert_eq!(ApiError::from(error).code(), Code::CorruptLeader);
+    }
+
+    #[tokio::test]
+    async fn an_unreachable_newcomer_keeps_its_code_and_has_a_detail() {
+        let error = CommandError::NewcomerUnreachable("any words".into());
+        let (status, _, body) = rendered(error.into()).await;
+        assert_eq!(status, 503);
+        assert_eq!(
+            body,
+            r#"{"error":{"code":"not_yet","message":"any words","detail":"newcomer_unreachable"}}"#
+        );
     }
 
     #[tokio::test]

@@ -344,7 +344,10 @@ fn checks(
         }),
         lock: Some(lock.check(status.locked.clone())),
         disk: Some(disk.check(disk_problem)),
-        data: Some(data.check(data_problem)),
+        data: Some(Check {
+            corrupt: status.integrity.damage.is_some().then_some(true),
+            ..data.check(data_problem)
+        }),
         replication: Some(replication.check(replication_problem)),
     };
     (worst, checks)

@@ -222,6 +222,7 @@ pub(super) async fn conflict(
     let error = Reason {
         code: code.name().into(),
         message: message.into(),
+        detail: None,
     };
     let stored_bytes = current.as_ref().map_or(0, String::len);
     let response = budgeted_response(

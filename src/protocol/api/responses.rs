@@ -12,8 +12,10 @@ pub(crate) use super::live_migration::LiveMigration;
 pub(crate) use super::members::{Condition, Migrating};
 pub(crate) use super::members::{Member, Members};
 
-/// Part of the message of `not_yet` if the node that is to be added does not answer. Waiting seldom
-/// helps then, so `aspenctl` looks for these words.
+/// The [`Reason::detail`] of `not_yet` if the node that is to be added does not answer.
+pub(crate) const NEWCOMER_DETAIL: &str = "newcomer_unreachable";
+
+/// Part of the message in that case. The previous release sends no detail, and looks for these words.
 pub(crate) const NEWCOMER_UNREACHABLE: &str = "must run and wait to be added";
 
 /// A `problem` of node `id` without its "on node ID, ", for a place that names the node already.
@@ -38,6 +40,10 @@ pub(crate) struct Reason {
     /// For people; its wording may change.
     #[schema(example = "there is no such key")]
     pub(crate) message: Cow<'static, str>,
+    /// Tells cases of one code apart. `not_yet` has `newcomer_unreachable` if the node that is to be
+    /// added does not answer: waiting seldom helps then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) detail: Option<Cow<'static, str>>,
 }
 
 /// A key and its value.
@@ -438,6 +444,9 @@ pub(crate) struct Check {
     /// A message that says what is wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message: Option<String>,
+    /// Only in the `data` check: true if this node's data is corrupt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) corrupt: Option<bool>,
     /// Size of SQLite's write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bytes: Option<u64>,

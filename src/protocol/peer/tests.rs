@@ -111,8 +111,8 @@ fn calls() -> Vec<Call> {
             to: 3,
             last_log_id: None,
         },
-        Call::Write(vec![Request::Delete { key: "k".into() }]),
-        Call::ReadIndex,
+        Call::Unused3,
+        Call::Unused4,
         Call::Command(Command::Members),
         Call::LeaseRead,
         Call::Disk,
@@ -122,9 +122,9 @@ fn calls() -> Vec<Call> {
             groups: vec![vec![1, 2], vec![3]],
         }),
         Call::Condition,
-        Call::ReadIndexWithVote(Some(VOTE)),
+        Call::ReadIndex(Some(VOTE)),
         Call::LastVote,
-        Call::WriteAfter(vec![(Request::Delete { key: "k".into() }, Some(7))]),
+        Call::Write(vec![(Request::Delete { key: "k".into() }, Some(7))]),
     ]
 }
 
@@ -197,6 +197,7 @@ fn refusals() -> Vec<CommandRefusal> {
         CommandRefusal::Refused("b".into()),
         CommandRefusal::NotYet("c".into()),
         CommandRefusal::Unconfirmed,
+        CommandRefusal::NewcomerUnreachable("d".into()),
     ]
 }
 
@@ -212,6 +213,7 @@ fn results() -> Vec<WriteResult> {
         WriteResult::Locked("b".into()),
         WriteResult::Stalled("c".into()),
         WriteResult::Forgotten,
+        WriteResult::Corrupt("d".into()),
     ]
 }
 
@@ -253,13 +255,11 @@ fn snapshot() -> SnapshotHead {
     }
 }
 
-/// The messages that each protocol version added. A change to one of these lines breaks every
-/// cluster during its upgrade. New messages go into the file of a new version.
-const KNOWN: [&str; 4] = [
-    include_str!("../../../tests/fixtures/messages/protocol-2.txt"),
-    include_str!("../../../tests/fixtures/messages/protocol-3.txt"),
-    include_str!("../../../tests/fixtures/messages/protocol-4.txt"),
+/// The messages of the previous release's protocol, and those that this release adds. A change to one
+/// of these lines breaks every cluster during its upgrade.
+const KNOWN: [&str; 2] = [
     include_str!("../../../tests/fixtures/messages/protocol-5.txt"),
+    include_str!("../../../tests/fixtures/messages/protocol-6.txt"),
 ];
 
 #[test]

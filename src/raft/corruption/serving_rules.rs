@@ -46,8 +46,8 @@ impl CorruptionState {
             // rows.
             return Some(WriteResult::NotLeader);
         }
-        let stalled = || WriteResult::Stalled(format!("on node {id}, {corruption}"));
-        corruption.blocks_writes.then(stalled)
+        let refusal = || WriteResult::Corrupt(format!("on node {id}, {corruption}"));
+        corruption.blocks_writes.then(refusal)
     }
 
     /// How many `requests`, from the first on, may enter the log of this node, whose ID is `id`. Fails with
@@ -58,7 +58,7 @@ impl CorruptionState {
             return Ok(requests.len());
         };
         match requests.iter().position(Request::has_condition) {
-            Some(0) => Err(WriteResult::Stalled(format!("on node {id}, {corruption}"))),
+            Some(0) => Err(WriteResult::Corrupt(format!("on node {id}, {corruption}"))),
             Some(count) => Ok(count),
             None => Ok(requests.len()),
         }
@@ -69,7 +69,7 @@ impl CorruptionState {
 mod tests {
     use super::*;
 
-    /// The node that has forwarded the write knows corruption only by these words.
+    /// A node of protocol 5 that has forwarded the write knows corruption only by these words.
     #[test]
     fn a_corrupt_leader_refuses_in_the_words_that_other_nodes_match() {
         let state = CorruptionState::default();
@@ -82,7 +82,7 @@ mod tests {
         let refusal = state.decidable(2, &[conditional]);
         let words = "on node 2, the state machine is damaged (a flipped bit). ";
         assert!(
-            matches!(&refusal, Err(WriteResult::Stalled(reason)) if reason.starts_with(words)),
+            matches!(&refusal, Err(WriteResult::Corrupt(reason)) if reason.starts_with(words)),
             "{refusal:?}"
         );
     }

@@ -178,7 +178,6 @@ impl ClusterView {
     /// taking a member's place, so this node is no longer fenced for one on a node that had been removed.
     pub(crate) fn note_members_of_peer(&self, at: Option<u64>, members: &[u64]) {
         let mut state = self.state.write();
-        // The previous release reports no members.
         if members.is_empty() || at <= state.membership_index.max(state.reported_members.0) {
             return;
         }

@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2};
 use super::handshake::{self, HandshakeError, HandshakeResult};
@@ -30,8 +30,7 @@ use super::{CONNECT_TIME, LocalNode};
 use crate::model::entry::Vote;
 use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::{Call, PeerResponse, Process, Purpose, decode, encode};
-use crate::protocol::report::Report;
+use crate::protocol::peer::{Call, PeerResponse, Process, Purpose, decode};
 use crate::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";
@@ -42,9 +41,6 @@ const MAX_VOTE_QUERIES: usize = 64;
 
 /// How long requests in flight may continue after their peer is no longer accepted.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
-
-/// The highest version of the peer protocol that the releases from 0.3.0 to 1.0.0 speak.
-const PROTOCOL_OF_1_0: u32 = 4;
 
 /// A connection to a peer; a cheap handle.
 #[derive(Clone)]
@@ -67,7 +63,8 @@ impl Link {
         limit: Duration,
     ) -> Result<PeerResponse, PeerError> {
         let message = encode_for(self.id, call)?;
-        self.unary(grpc::CALL, message, limit).await
+        let response: PeerResponse = self.unary(grpc::CALL, message, limit).await?;
+        Ok(response.received_in(self.protocol))
     }
 
     /// Sends one message, and decodes its response.
@@ -119,23 +116,6 @@ impl Link {
     /// are sent only to peers that speak it: see `docs/reference/compatibility.md`.
     pub(crate) fn protocol(&self) -> u32 {
         self.protocol
-    }
-
-    /// Whether the peer runs a release before 1.0.0. The handshake does not distinguish such a release
-    /// from 1.0.0, but it does not implement the request for a [`Report`]. It must be refused, or this
-    /// node would take it for a member that never answers.
-    async fn is_before_1_0(&self) -> bool {
-        if self.protocol > PROTOCOL_OF_1_0 {
-            return false;
-        }
-        let Ok(question) = encode(&false) else {
-            return false;
-        };
-        let response = self.unary::<Report>(grpc::REPORT, question.into(), CONNECT_TIME / 2);
-        match response.await {
-            Err(PeerError::Interrupted { source, .. }) => source.code() == Code::Unimplemented,
-            _ => false,
-        }
     }
 
     pub(crate) fn timeout(&self) -> PeerError {
@@ -486,21 +466,14 @@ impl Peers {
         }
     }
 
-    /// Calls [`Self::open`] with a timeout, and refuses a peer that is too old.
+    /// Calls [`Self::open`] with a timeout.
     pub(super) async fn dial(
         &self,
         id: u64,
         address: &str,
     ) -> Result<OpenConnection, HandshakeError> {
         let opened = timeout(CONNECT_TIME, Box::pin(self.open(id, address))).await;
-        let open = opened.map_err(|_| timed_out())??;
-        if open.link.is_before_1_0().await {
-            return Err(handshake::rejected(
-                "it runs a release before 1.0.0, which this node does not work with. Upgrade all \
-                 members to 1.0.0 first",
-            ));
-        }
-        Ok(open)
+        opened.map_err(|_| timed_out())?
     }
 
     /// Opens a connection for requests: TCP, TLS, the handshake, then HTTP/2.

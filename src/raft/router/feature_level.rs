@@ -12,7 +12,7 @@ use super::Router;
 use crate::model::compatibility;
 use crate::model::entry::Request;
 use crate::protocol::peer::{Command, CommandOutcome, CommandRefusal};
-use crate::protocol::write_result::WriteResult::{DiskFull, Locked, Stalled};
+use crate::protocol::write_result::WriteResult::{Corrupt, DiskFull, Locked, Stalled};
 use crate::raft::liveness::leadership_transfer::leader_metrics;
 use crate::raft::network::{CONNECT_TIME, LocalNode};
 use crate::raft::timing::LEADER_WAIT_LIMIT;
@@ -84,7 +84,7 @@ impl Router {
             }
             if !self.propose_as_leader(Request::Level { level }).await {
                 return Err(match self.write_refusal() {
-                    Some(DiskFull(reason) | Locked(reason) | Stalled(reason)) => {
+                    Some(DiskFull(reason) | Locked(reason) | Stalled(reason) | Corrupt(reason)) => {
                         CommandRefusal::NotYet(reason)
                     }
                     _ => CommandRefusal::NotLeader,

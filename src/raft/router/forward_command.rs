@@ -43,6 +43,9 @@ impl Router {
                 }
                 Err(CommandRefusal::Refused(reason)) => return Err(CommandError::Refused(reason)),
                 Err(CommandRefusal::NotYet(reason)) => return Err(CommandError::NotYet(reason)),
+                Err(CommandRefusal::NewcomerUnreachable(reason)) => {
+                    return Err(CommandError::NewcomerUnreachable(reason));
+                }
                 Err(CommandRefusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
                 Err(CommandRefusal::NotLeader)
                     if remaining(time_limit).is_zero() || self.inactive_reason().is_some() =>
@@ -153,7 +156,7 @@ impl Router {
             )),
             HandshakeError::Refused(_) => refused(format!("the node at {peer} has {reason}")),
             _ if is_former || voter && !change::is_voter(raft, id) => {
-                Err(CommandRefusal::NotYet(format!(
+                Err(CommandRefusal::NewcomerUnreachable(format!(
                     "node {id} at {peer} cannot be reached: {reason}. It {NEWCOMER_UNREACHABLE}, with \
                  cluster.join = true and that address as its cluster.peer_listen. If it has \
                  started without cluster.join, it has formed a cluster of its own: stop it, and \
@@ -194,7 +197,7 @@ impl Router {
         address: &str,
         command: Command,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let call = |_| Some(Call::Command(command));
+        let call = || Some(Call::Command(command));
         match self.forward(id, address, call, COMMAND_TIME).await {
             Ok(Some(PeerResponse::Commanded(result))) => result,
             Ok(Some(_)) => Err(CommandRefusal::Unconfirmed),

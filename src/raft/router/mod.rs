@@ -213,7 +213,10 @@ impl Router {
                     return Err(RequestError::Locked(reason));
                 }
                 WriteResult::Stalled(reason) if !unconfirmed => {
-                    return Err(RequestError::stalled_leader(reason));
+                    return Err(RequestError::Stalled(reason));
+                }
+                WriteResult::Corrupt(reason) if !unconfirmed => {
+                    return Err(RequestError::CorruptLeader(reason));
                 }
                 WriteResult::NotLeader if !unconfirmed => match remaining(time_limit) {
                     _ if self.inactive_reason().is_some() => return Err(self.no_leader_error()),
@@ -224,6 +227,7 @@ impl Router {
                 | WriteResult::NotLeader
                 | WriteResult::DiskFull(_)
                 | WriteResult::Locked(_)
+                | WriteResult::Corrupt(_)
                 | WriteResult::Stalled(_) => match remaining(REQUEST_TIME) {
                     Duration::ZERO => return Err(RequestError::Unconfirmed),
                     _ if !idempotent => return Err(RequestError::Unconfirmed),
@@ -484,13 +488,12 @@ impl Router {
     /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect,
     /// so that the next leader can be asked. After an error, the call may have taken effect.
     ///
-    /// `call` builds the message once there is a connection, and gets that connection's protocol
-    /// version. If it returns `None`, nothing is sent.
+    /// `call` builds the message once there is a connection. If it returns `None`, nothing is sent.
     async fn forward(
         &self,
         id: u64,
         address: &str,
-        call: impl FnOnce(u32) -> Option<Call>,
+        call: impl FnOnce() -> Option<Call>,
         time_limit: Duration,
     ) -> Result<Option<PeerResponse>, PeerError> {
         let link = tokio::select! {
@@ -499,7 +502,7 @@ impl Router {
             () = self.until_deposed(id) => return Ok(None),
         };
         let answered = match link {
-            Ok(link) => match call(link.protocol()) {
+            Ok(link) => match call() {
                 Some(call) => link.call(&call, time_limit).await,
                 None => return Ok(None),
             },

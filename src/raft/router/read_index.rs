@@ -185,7 +185,7 @@ impl Router {
         let asked = async {
             let link = self.context.peers.link(id, address, CONNECT_TIME).await?;
             let call = match confirmation {
-                Confirmation::Majority => Call::ReadIndexWithVote(vote),
+                Confirmation::Majority => Call::ReadIndex(vote),
                 Confirmation::Lease => Call::LeaseRead,
             };
             link.call(&call, REQUEST_TIME).await

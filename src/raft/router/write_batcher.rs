@@ -38,9 +38,6 @@ const BATCH_BYTES: usize = 1 << 20;
 /// leader and one on a follower. The log can sync the writes of several messages together.
 const MAX_IN_FLIGHT: usize = 8;
 
-/// The first version of the peer protocol that has [`Call::WriteAfter`].
-const AFTER_PROTOCOL: u32 = 5;
-
 /// A renewal may lengthen a value up to this size, as a counter or a time in a heartbeat does.
 const SHORT_VALUE_BYTES: usize = 256;
 
@@ -177,7 +174,8 @@ impl Router {
 
     /// The length of the value that this node has for `key`, if any. `None` if it cannot be read.
     pub(super) async fn stored_length(&self, key: &str) -> Option<Option<usize>> {
-        let (machine, keys) = (self.context.state_machine.clone(), [key.to_owned()]);
+        let machine = self.context.state_machine.clone();
+        let keys = [key.to_owned()];
         let values = READS.run(move || without_row_check(|| machine.get(&keys)));
         let value = values.await.ok()?.ok()??.pop()?;
         Some(value.map(|value| value.len()))
@@ -313,16 +311,13 @@ impl Router {
         writes: Vec<(Request, Requester)>,
     ) -> Vec<WriteResult> {
         let count = writes.len();
-        let call = |protocol| {
+        let call = || {
             // Connecting may have taken long. If any write has become stale, send nothing: all writes
             // get `NotLeader`, and the callers of the others queue them again.
             if writes.iter().any(|(_, requester)| requester.is_stale()) {
                 return None;
             }
-            Some(match protocol {
-                AFTER_PROTOCOL.. => Call::WriteAfter(with_after(writes)),
-                _ => Call::Write(writes.into_iter().map(|(request, _)| request).collect()),
-            })
+            Some(Call::Write(with_after(writes)))
         };
         match self.forward(id, address, call, REQUEST_TIME).await {
             Ok(Some(PeerResponse::Written(results))) if results.len() == count => results,

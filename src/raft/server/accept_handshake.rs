@@ -14,7 +14,6 @@ use crate::raft::identity::accidental_cluster;
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
-use crate::raft::identity::predecessors::replaced_message;
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, record_http_address, rejected, sanitize, write,
 };
@@ -41,9 +40,6 @@ where
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::fence_if_listed(local, &hello).await;
             local.cluster.fenced().map_or(refusal, Verdict::Refused)
-        }
-        Err(Verdict::Replaced(successor)) if !hello.knows_replaced => {
-            Verdict::Barred(replaced_message(local.id(), &successor))
         }
         Err(refusal) => refusal,
         Ok(common) => match &hello.purpose {

@@ -32,6 +32,7 @@ const MAX_PENDING_PEERS: usize = 64;
 pub(super) struct IdentifiedPeer {
     pub(super) id: u64,
     pub(super) process: Process,
+    pub(super) protocol: u32,
     pub(super) stream: Box<dyn Connection>,
     pub(super) certificates: Option<PeerCertificates>,
     pub(super) receipts: Receipts,
@@ -161,6 +162,7 @@ async fn run_handshake(
             Some(IdentifiedPeer {
                 id,
                 process,
+                protocol,
                 stream,
                 certificates,
                 receipts,

@@ -181,7 +181,13 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
     };
     let stream = service.peers.traffic().observe(peer.stream);
     let response = service_fn(move |request| {
-        Arc::clone(&service).respond(from, is_closing.clone(), peer.receipts.clone(), request)
+        Arc::clone(&service).respond(
+            from,
+            peer.protocol,
+            is_closing.clone(),
+            peer.receipts.clone(),
+            request,
+        )
     });
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())

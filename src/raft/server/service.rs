@@ -73,6 +73,8 @@ pub(crate) struct Service {
 struct Rpc {
     service: Arc<Service>,
     from: u64,
+    /// The version of the peer protocol on this connection.
+    protocol: u32,
     /// Turns true when this node begins to close the connection.
     closing: watch::Receiver<bool>,
     receipts: Receipts,
@@ -89,6 +91,7 @@ impl StreamingService<Bytes> for Rpc {
 
     fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
         let (service, from) = (Arc::clone(&self.service), self.from);
+        let protocol = self.protocol;
         let mut closing = self.closing.clone();
         let receipts = self.receipts.clone();
         let path = std::mem::take(&mut self.path);
@@ -99,7 +102,11 @@ impl StreamingService<Bytes> for Rpc {
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
             let responses = match path.as_str() {
-                CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
+                CALL => {
+                    return Ok(tonic::Response::new(
+                        service.call(from, protocol, messages).await?,
+                    ));
+                }
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
                 REPORT => return Ok(tonic::Response::new(service.report(messages).await?)),
@@ -171,6 +178,7 @@ impl Service {
     pub(super) async fn respond(
         self: Arc<Self>,
         from: u64,
+        protocol: u32,
         closing: watch::Receiver<bool>,
         receipts: Receipts,
         request: Request<Incoming>,
@@ -179,6 +187,7 @@ impl Service {
         let rpc = Rpc {
             service: self,
             from,
+            protocol,
             closing,
             receipts,
             path,
@@ -192,6 +201,7 @@ impl Service {
     async fn call(
         &self,
         from: u64,
+        protocol: u32,
         mut messages: Streaming<Bytes>,
     ) -> Result<MessageStream, Status> {
         let arrived = Moment::now();
@@ -205,7 +215,8 @@ impl Service {
         // Free the encoded message now. Otherwise a write of several megabytes would be in memory
         // twice until it is answered.
         drop(message);
-        single_response(&self.execute(from, call, arrived).await?)
+        let response = self.execute(from, call, arrived).await?;
+        single_response(&response.to_send_in(protocol))
     }
 
     /// Returns this node's settings. Non-members get a response too, because a new member is asked
@@ -257,15 +268,15 @@ impl Service {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
             Call::Transfer { .. } => return None,
             Call::Write(_)
-            | Call::WriteAfter(_)
-            | Call::ReadIndex
+            | Call::Unused3
+            | Call::Unused4
             | Call::LeaseRead
             | Call::Command(_)
             | Call::Disk
             | Call::DigestsAt(_)
             | Call::Compared(_)
             | Call::Condition
-            | Call::ReadIndexWithVote(_)
+            | Call::ReadIndex(_)
             | Call::LastVote => None,
         };
         let is_behind = last_log_id.is_none_or(|last| last.index < membership_index);
@@ -340,16 +351,12 @@ impl Service {
                     },
                 ))
             }
-            Call::Write(requests) => {
-                let writes = requests.into_iter().map(|request| (request, None));
-                self.write(from, writes.collect(), arrived).await
+            Call::Unused3 | Call::Unused4 => {
+                Err(self.refused(from, "a request that no node sends"))
             }
-            Call::WriteAfter(writes) => self.write(from, writes, arrived).await,
-            Call::ReadIndex => read_index(self.router.read_index(Confirmation::Majority).await),
+            Call::Write(writes) => self.write(from, writes, arrived).await,
             Call::LeaseRead => read_index(self.router.read_index(Confirmation::Lease).await),
-            Call::ReadIndexWithVote(vote) => {
-                read_index(self.router.read_index_for(from, vote).await)
-            }
+            Call::ReadIndex(vote) => read_index(self.router.read_index_for(from, vote).await),
             Call::LastVote => Ok(PeerResponse::LastVote(self.router.last_vote())),
             Call::Disk => Ok(observe::disk_state(&self.router.context)),
             Call::DigestsAt(index) => {

@@ -3,7 +3,7 @@
 //! The request is one message: the index that the copy must have applied. The responses are the length
 //! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy contains its row
 //! checksum, so the transfer needs no hash of the file's bytes. A member that is corrupt itself answers
-//! `DATA_LOSS`.
+//! `DATA_LOSS`, and one that is behind `FAILED_PRECONDITION`.
 
 use std::fmt;
 use std::path::Path;
@@ -29,7 +29,7 @@ use crate::telemetry::Chain;
 /// `network::keep_alive` detects a member that is gone.
 const COPY_TIME: Duration = Duration::from_hours(6);
 
-/// The requesting node recognizes [`FetchError::Behind`] by this text, so it must not change.
+/// A member of protocol 5 reports [`FetchError::Behind`] as `UNAVAILABLE` with this text.
 const HAS_APPLIED_LESS: &str = "it has applied less than this node";
 
 /// Why a member has given no copy.
@@ -62,7 +62,7 @@ impl From<Status> for FetchError {
         match status.code() {
             Code::DataLoss => Self::Corrupt,
             Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
-            // The member does not have the entry yet that made this node a member.
+            // The member does not have the entry yet that was asked for, or that made this node a member.
             Code::FailedPrecondition => Self::Behind,
             _ => Self::Failed(status.message().to_owned()),
         }
@@ -110,7 +110,7 @@ pub(crate) async fn respond(
         .last_applied
         .is_none_or(|last| last.index < at_least)
     {
-        return Err(Status::unavailable(HAS_APPLIED_LESS));
+        return Err(Status::failed_precondition(HAS_APPLIED_LESS));
     }
     let has_checksum = blocking(move || machine.has_checksum()).await;
     if !has_checksum.map_err(internal_error)?.map_err(refused)? {

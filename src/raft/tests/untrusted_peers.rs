@@ -233,7 +233,9 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     local.cluster.set_id(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);
     let other = Peers::new(Arc::new(local), swapped);
-    let asked = send_call(&other, 1, &Call::ReadIndex).await.unwrap_err();
+    let asked = send_call(&other, 1, &Call::ReadIndex(None))
+        .await
+        .unwrap_err();
     let text = crate::telemetry::Chain(&asked).to_string();
     assert!(text.contains("not valid for name"), "{text}");
 }
@@ -295,13 +297,13 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     let before = cluster.node(leader).status().last_applied;
     for key in ["", "a\0b", &"k".repeat(MAX_KEY_BYTES + 1)] {
         for refused in write(key) {
-            let response = send_call(&member, leader, &Call::Write(vec![refused])).await;
+            let response = send_call(&member, leader, &Call::Write(vec![(refused, None)])).await;
             assert!(response.is_err(), "{response:?}");
         }
     }
     assert_eq!(cluster.node(leader).status().last_applied, before);
     let [taken, _] = write("a key");
-    let response = send_call(&member, leader, &Call::Write(vec![taken])).await;
+    let response = send_call(&member, leader, &Call::Write(vec![(taken, None)])).await;
     assert!(
         matches!(response, Ok(PeerResponse::Written(_))),
         "{response:?}"

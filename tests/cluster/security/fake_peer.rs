@@ -27,7 +27,7 @@ pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
         history: Vec::new(),
         http: None,
         members: Vec::new(),
-        knows_replaced: false,
+        knows_replaced: true,
     }
 }
 

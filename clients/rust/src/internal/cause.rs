@@ -13,6 +13,8 @@ pub enum Cause {
         status: u16,
         code: String,
         message: String,
+        /// Tells cases of one code apart.
+        detail: Option<String>,
         /// The key whose condition has failed.
         key: Option<String>,
     },

@@ -450,6 +450,7 @@ impl<'a> Call<'a> {
                 status: 503,
                 code: "unavailable".to_owned(),
                 message: "the node has not received the cluster's data yet".to_owned(),
+                detail: None,
                 key: None,
             }));
         }

@@ -410,6 +410,7 @@ struct Failure {
 struct Reason {
     code: String,
     message: String,
+    detail: Option<String>,
 }
 
 /// Returns a successful response; converts any other into an error.
@@ -434,6 +435,7 @@ pub fn require_success(
         status: status.as_u16(),
         code,
         message: quoted(&body.error.message),
+        detail: body.error.detail.as_deref().map(quoted),
         key: body.key,
     });
     if status.is_server_error() && !did_nothing {

@@ -184,8 +184,8 @@ impl PeerTls {
                 "it does not accept this node's certificate; its log messages have the reason"
             }
             _ => {
-                "it does not speak TLS 1.3 as nodes do: it is of release 0.1.0, has no \
-                 cluster.secret and no certificate, or is no node"
+                "it does not speak TLS 1.3 as nodes do: it has no cluster.secret \
+                 and no certificate, or is no node"
             }
         })
     }
