@@ -296,7 +296,7 @@ fn read_names(item: Option<&Item>) -> Result<Vec<String>, String> {
             .trim_matches(['[', ']'])
             .trim_end_matches('.')
             .to_ascii_lowercase();
-        let host = name.strip_prefix("*.").unwrap_or(&name);
+        let host = name.trim_prefix("*.");
         if rustls::pki_types::ServerName::try_from(host).is_err() {
             return Err(format!(
                 "found {word:?} in names, expected a host name or an IP address, without a port"

@@ -4,6 +4,35 @@ use std::time::Duration;
 
 use super::words::{ParseError, bare, trim};
 
+/// The names of each unit of time. A month has 30.44 days, and a year 365.25.
+const TIME_UNITS: [(&[&str], Duration); 10] = [
+    (&["ns", "nsec", "nanos"], Duration::from_nanos(1)),
+    (&["us", "µs", "usec"], Duration::from_micros(1)),
+    (&["ms", "msec", "millis"], Duration::from_millis(1)),
+    (
+        &["s", "sec", "secs", "second", "seconds"],
+        Duration::from_secs(1),
+    ),
+    (
+        &["m", "min", "mins", "minute", "minutes"],
+        Duration::from_mins(1),
+    ),
+    (
+        &["h", "hr", "hrs", "hour", "hours"],
+        Duration::from_hours(1),
+    ),
+    (&["d", "day", "days"], Duration::from_hours(24)),
+    (
+        &["w", "wk", "wks", "week", "weeks"],
+        Duration::from_hours(7 * 24),
+    ),
+    (&["month", "months"], Duration::from_secs(2_630_016)),
+    (
+        &["y", "yr", "yrs", "year", "years"],
+        Duration::from_secs(31_557_600),
+    ),
+];
+
 /// A whole number.
 pub(crate) fn integer(text: &str) -> Result<u64, ParseError> {
     text.parse().or(Err(ParseError::Invalid))
@@ -37,14 +66,35 @@ pub(crate) fn duration(text: &str, unit: Duration) -> Result<u64, ParseError> {
     {
         return Err(ParseError::because("may mean minutes or months"));
     }
-    let total =
-        humantime::parse_duration(&text.to_ascii_lowercase()).or(Err(ParseError::Invalid))?;
-    if !total.as_nanos().is_multiple_of(unit.as_nanos()) {
+    let total = nanoseconds(&text.to_ascii_lowercase()).ok_or(ParseError::Invalid)?;
+    if !total.is_multiple_of(unit.as_nanos()) {
         return Err(ParseError::Because(format!(
             "is not a multiple of {unit:?}"
         )));
     }
-    u64::try_from(total.as_nanos() / unit.as_nanos()).or(Err(ParseError::Invalid))
+    u64::try_from(total / unit.as_nanos()).or(Err(ParseError::Invalid))
+}
+
+/// The sum of the numbers in `text`, each with one of the [`TIME_UNITS`]. `None` if a part is no whole
+/// number of nanoseconds.
+fn nanoseconds(mut text: &str) -> Option<u128> {
+    let mut total = 0_u128;
+    while !text.is_empty() {
+        let (number, rest) = text.split_at(text.find(char::is_alphabetic)?);
+        let (name, rest) = rest.split_at(
+            rest.find(|c: char| !c.is_alphabetic())
+                .unwrap_or(rest.len()),
+        );
+        let (_, unit) = TIME_UNITS.iter().find(|(names, _)| names.contains(&name))?;
+        let number = number.trim();
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits: u128 = [whole, fraction].concat().parse().ok()?;
+        let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+        let scaled = digits.checked_mul(unit.as_nanos())?;
+        total = total.checked_add(scaled.is_multiple_of(divisor).then(|| scaled / divisor)?)?;
+        text = rest.trim_start();
+    }
+    Some(total)
 }
 
 /// Parses a time on the command line.
@@ -128,10 +178,17 @@ mod tests {
             ("1h30m", 5_400_000),
             ("1 day 1 hour", 90_000_000),
             ("1.5d", 129_600_000),
+            ("1.500s", 1500),
+            ("2000µs", 2),
+            ("1 week", 604_800_000),
+            ("1month", 2_630_016_000),
+            ("1y", 31_557_600_000),
         ] {
             assert_eq!(milliseconds(text), Ok(expected), "{text}");
         }
-        for text in ["", "s", "1.5", "-1s", "1M", "1h30", "1 eon", "1s!"] {
+        for text in [
+            "", "s", "1.5", "-1s", "1M", "1h30", "1 eon", "1s!", "1,5s", "1.2.3s", "1 s s",
+        ] {
             assert!(milliseconds(text).is_err(), "{text}");
         }
         assert_eq!(seconds("24h"), Ok(86400));

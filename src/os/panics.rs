@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, set_hook, take_hook};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Once};
@@ -73,17 +74,11 @@ pub(crate) fn is_ending() -> bool {
 #[cold]
 #[track_caller]
 fn end_process(what: &str) -> ! {
-    /// It is the first thing that the panic drops.
-    struct EndProcess;
-    impl Drop for EndProcess {
-        fn drop(&mut self) {
-            threads::end_process(Exit::Software);
-        }
-    }
     // Unit tests share their process.
     let _end = (!cfg!(test)).then(|| {
         IS_ENDING.store(true, Ordering::Relaxed);
-        EndProcess
+        // This is the first thing that the panic drops.
+        DropGuard::new((), |()| threads::end_process(Exit::Software))
     });
     CONTAINED.set(false);
     panic!("an invariant is broken: {what}");

@@ -7,6 +7,7 @@
 //! the thread that [`start_for_signals`] starts.
 
 use std::io;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::Duration;
@@ -99,7 +100,7 @@ fn without_signals<T>(work: impl FnOnce() -> T) -> T {
 
 /// Starts a thread that ends before `scope` does. A scope waits for all of its threads. So if the
 /// thread waits for a flag from the caller, the flag must be set even if the caller fails or
-/// panics: use [`SetOnDrop`] for that.
+/// panics: use [`set_on_drop`] for that.
 ///
 /// # Errors
 /// When the system cannot start a thread.
@@ -166,13 +167,8 @@ pub(crate) fn end_process(exit: Exit) -> ! {
 }
 
 /// Sets a flag when it is dropped, also during a panic.
-#[derive(Debug)]
-pub(crate) struct SetOnDrop<'a>(pub &'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
+pub(crate) fn set_on_drop(flag: &AtomicBool) -> DropGuard<(), impl FnOnce(())> {
+    DropGuard::new((), |()| flag.store(true, Ordering::Release))
 }
 
 #[cfg(test)]
@@ -198,7 +194,7 @@ mod tests {
     fn set_on_drop_sets_its_flag_during_a_panic() {
         let flag = AtomicBool::new(false);
         let reason: Result<(), _> = crate::os::panics::contained(|| {
-            let _guard = SetOnDrop(&flag);
+            let _guard = set_on_drop(&flag);
             panic!("for the test")
         });
         assert_eq!(reason, Err("for the test".to_owned()));

@@ -120,7 +120,7 @@ impl fmt::Display for Chain<'_> {
             let text = source.to_string();
             let text = text.split(": https://docs.rs/").next().unwrap_or_default();
             // rusqlite repeats its message after the error code.
-            write!(f, ": {}", text.strip_suffix(&previous).unwrap_or(text))?;
+            write!(f, ": {}", text.trim_suffix(&previous))?;
             previous = format!(": {text}");
         }
         Ok(())

@@ -131,7 +131,7 @@ pub(crate) fn unknown_env_message(name: &str) -> String {
         .collect();
     let word = name.to_ascii_uppercase();
     let word = word.replace("_PATH", "_FILE");
-    let word = word.strip_prefix(ENV_PREFIX).unwrap_or(&word);
+    let word = word.trim_prefix(ENV_PREFIX);
     let usual = NAMES_IN_OTHER_PROGRAMS
         .iter()
         .find(|(usual, _)| *usual == word);

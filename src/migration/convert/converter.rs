@@ -21,7 +21,7 @@ use crate::migration::MigrationError;
 use crate::migration::detect::standalone::SourceOverrides;
 use crate::migration::history::{Record, Seconds};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::os::threads::{self, SetOnDrop};
+use crate::os::threads::{self, set_on_drop};
 use crate::redb::build::v3;
 use crate::redb::tables::FileRole;
 use crate::rows::expected::Expected;
@@ -112,7 +112,7 @@ impl<'a> Converter<'a> {
         let result = std::thread::scope(|scope| {
             let thread = threads::start_in(scope, "backup", back_up).map_err(SourceError::from)?;
             // A guard, so that a panic cancels the backup too.
-            let cancel_backup = SetOnDrop(cancelled);
+            let cancel_backup = set_on_drop(cancelled);
             let copy = make_copy(&mut self);
             if copy.is_ok() {
                 std::mem::forget(cancel_backup);

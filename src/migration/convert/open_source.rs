@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::backup;
 use crate::datafile::reader::{Identity, LockedSource, Source};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::os::threads::{self, SetOnDrop};
+use crate::os::threads::{self, set_on_drop};
 use crate::redb::check::CommitChoice;
 use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::tables::FileRole;
@@ -136,7 +136,7 @@ fn with_progress<T: Send>(
 ) -> Result<T, SourceError> {
     let finished = AtomicBool::new(false);
     let result = std::thread::scope(|scope| {
-        let finish_guard = SetOnDrop(&finished);
+        let finish_guard = set_on_drop(&finished);
         let reporter = threads::start_in(scope, "progress", || {
             while !finished.load(Ordering::Acquire) {
                 if let Some(overlay) = &probe.overlay {

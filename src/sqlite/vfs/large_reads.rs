@@ -7,6 +7,7 @@
 
 use std::cell::RefCell;
 use std::ffi::c_int;
+use std::mem::DropGuard;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -111,14 +112,8 @@ impl Pace {
 
 /// Like [`with_large_reads`], in a `role`.
 pub(crate) fn with_large_scan<T>(role: ScanRole, work: impl FnOnce() -> T) -> T {
-    /// Drops the piece also after a panic: later work on this thread must not get its old pages.
-    struct End;
-    impl Drop for End {
-        fn drop(&mut self) {
-            PIECE.set(None);
-        }
-    }
-    let _end = End;
+    // Drop the piece also after a panic: later work on this thread must not get its old pages.
+    let _end = DropGuard::new((), |()| PIECE.set(None));
     PIECE.set(Some(Piece {
         role,
         ..Piece::default()

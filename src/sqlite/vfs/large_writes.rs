@@ -15,6 +15,7 @@
 use std::cell::RefCell;
 use std::ffi::c_int;
 use std::io;
+use std::mem::DropGuard;
 use std::os::fd::AsRawFd as _;
 
 use rusqlite::ffi;
@@ -42,14 +43,8 @@ thread_local! {
 pub(crate) fn with_large_writes<T>(
     work: impl FnOnce() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {
-    /// Ends the joining also after a panic: the descriptor may soon belong to another file.
-    struct End;
-    impl Drop for End {
-        fn drop(&mut self) {
-            TAIL.set(None);
-        }
-    }
-    let _end = End;
+    // End the joining also after a panic: the descriptor may soon belong to another file.
+    let _end = DropGuard::new((), |()| TAIL.set(None));
     TAIL.set(Some(FileTail::default()));
     let done = work();
     // A failed write takes precedence over the error of `work`. If a read triggered the write,

@@ -29,7 +29,7 @@ fn words_in(text: &str, depth: usize) -> Vec<String> {
     let mut words = Vec::new();
     for word in lines.flat_map(|line| line.split(is_separator)) {
         // One dash is systemd's prefix. With two, the word is an option.
-        let path = Path::new(word.strip_prefix('-').unwrap_or(word));
+        let path = Path::new(word.trim_prefix('-'));
         if depth > 0 && path.is_absolute() && is_shell_script(path) {
             words.extend(words_in(&read_text(path).unwrap_or_default(), depth - 1));
         }

@@ -33,7 +33,7 @@ use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
 use crate::ctl::host::wait::NOTICE_DELAY;
 use crate::ctl::output;
 use crate::fs::names::DataDir;
-use crate::os::threads::{self, SetOnDrop};
+use crate::os::threads::{self, set_on_drop};
 use crate::raft::PeerTls;
 
 /// For each read and write. The receiver of a large file syncs it before it reads on.
@@ -114,7 +114,7 @@ pub(super) fn run(
     listener.set_nonblocking(true).map_err(failed)?;
     let has_ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _end = SetOnDrop(&has_ended);
+        let _end = set_on_drop(&has_ended);
         let accept = || exchange.accept(scope, &listener, &has_ended);
         threads::start_in(scope, "exchange", accept).map_err(|error| failed(error.into()))?;
         exchange.take_part()
