@@ -106,6 +106,7 @@ pub mod redb {
     #[cfg(feature = "fuzzing")]
     pub use crate::redb::fuzz_cursor;
     pub use crate::redb::header::Header;
+    pub use crate::redb::locked_file::LockedFile;
     pub use crate::redb::overlay::ReadOnlyOverlay;
     pub use crate::redb::tables::SNAPSHOTS;
     pub use crate::redb::tree::{Scope, walk};

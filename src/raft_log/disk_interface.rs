@@ -5,15 +5,15 @@ use std::fmt::Debug;
 use std::sync::Weak;
 
 use redb::StorageBackend;
-use redb::backends::FileBackend;
 
 use super::OpenLog;
+use crate::redb::locked_file::LockedFile;
 
 /// Decides where a log is written, and when.
 pub trait Disk: Debug + Send + Sync {
     /// Returns the backend through which the log reads and writes `file`. Only this log has `file`
     /// open.
-    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend>;
+    fn attach(&self, part: DiskFile, file: LockedFile) -> Box<dyn StorageBackend>;
 
     /// Signals that an operation is queued. The disk must call `writer.write()` until that
     /// returns false, at a moment of its choice, but not from within this call.
@@ -46,7 +46,7 @@ pub enum DiskFile {
 pub(super) struct FileSystem;
 
 impl Disk for FileSystem {
-    fn attach(&self, _: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, _: DiskFile, file: LockedFile) -> Box<dyn StorageBackend> {
         Box::new(file)
     }
 

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{FairMutex, Mutex, RwLock};
-use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, StorageBackend, Table};
 
 use super::LogError;
@@ -33,6 +32,7 @@ use crate::model::raft_metadata::{self, LogId};
 use crate::os::blocking_pool::assert_may_wait;
 use crate::os::threads;
 use crate::redb::cursor::BytesSink;
+use crate::redb::locked_file::LockedFile;
 use crate::redb::open::{self, Opened, contained};
 use crate::redb::pinned::PinnedCommit;
 use crate::redb::tables::{RAFT_LOG, RAFT_META};
@@ -90,7 +90,7 @@ impl Attached {
         syncs: &Arc<AtomicU64>,
     ) -> Result<Self, redb::Error> {
         let file: Arc<dyn StorageBackend> =
-            disk.attach(DiskFile::Log, FileBackend::new(file)?).into();
+            disk.attach(DiskFile::Log, LockedFile::new(file)?).into();
         let pages = Arc::downgrade(&file);
         let backend = Backend {
             file,
@@ -106,7 +106,7 @@ impl Attached {
     fn pin(&self) -> Result<Arc<PinnedCommit>, redb::Error> {
         let file = self.pages.upgrade().ok_or(redb::Error::DatabaseClosed)?;
         let length = file.len()?;
-        let pages = Arc::new(move |at, page: &mut [u8]| file.read(at, page));
+        let pages = Arc::new(move |at, page: &mut [u8]| Ok(file.read(at, page)?));
         PinnedCommit::new(&self.opened, pages, length).map(Arc::new)
     }
 }
@@ -485,7 +485,7 @@ fn build(
     durable::remove(temporary)?;
     let file = durable::create_new(temporary)?;
     let made = contained(|| {
-        let backend = FileBackend::new(file)?;
+        let backend = LockedFile::new(file)?;
         let database = Builder::new()
             .set_cache_size(CACHE_BYTES)
             .create_with_backend(backend)?;

@@ -64,7 +64,8 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     };
     let meta = |name| {
         let bytes = contained(|| {
-            let bytes = read.open_table(META)?.get(name)?;
+            let table = read.open_table(META)?;
+            let bytes = table.get(name)?;
             Ok(bytes.map(|bytes| bytes.value().to_vec()))
         });
         bytes.map_err(failed)

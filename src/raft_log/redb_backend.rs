@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use crate::fs::enospc_retry::EnospcRetry;
 use crate::os::system_resources::Exhausted;
@@ -24,20 +24,20 @@ pub(super) struct Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.enospc_retry
-            .retry(|| self.file.set_len(len), exhausted)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        let set_len = || Ok(self.file.set_len(len)?);
+        Ok(self.enospc_retry.retry(set_len, exhausted)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
         let synced = StorageBackend::sync_data(self.file.as_ref());
@@ -45,12 +45,12 @@ impl StorageBackend for Backend {
         synced
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if offset == 0 && hides_newer_commit(data) {
             return Ok(());
         }
-        self.enospc_retry
-            .retry(|| self.file.write(offset, data), exhausted)
+        let write = || Ok(self.file.write(offset, data)?);
+        Ok(self.enospc_retry.retry(write, exhausted)?)
     }
 
     forward_close_and_locks!();

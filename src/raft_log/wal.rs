@@ -45,7 +45,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use redb::StorageBackend;
-use redb::backends::FileBackend;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::disk_interface::{Disk, DiskFile};
@@ -55,6 +54,7 @@ use super::{LogError, error};
 use crate::fs::{RESERVE_BYTES, durable, names};
 use crate::model::raft_metadata::LogId;
 use crate::os::panics::assert_invariant;
+use crate::redb::locked_file::LockedFile;
 use crate::telemetry::counters;
 
 /// The key of the mark in the metadata table of the log's file.
@@ -145,7 +145,7 @@ impl Wal {
         }
         let allocate = || -> io::Result<_> {
             let file = durable::create_spare(&path).map_err(io::Error::other)?;
-            let file = FileBackend::new(file).map_err(io::Error::other)?;
+            let file = LockedFile::new(file)?;
             let file = disk.attach(DiskFile::Wal, file);
             file.set_len(2 * segment)?;
             let mut at = 0;
@@ -224,7 +224,7 @@ impl Wal {
             "a record stays within its segment",
         );
         let at = self.epoch % 2 * self.mark.segment_bytes + self.offset;
-        match self.file.write(at, &self.record) {
+        match self.file.write(at, &self.record).map_err(io::Error::from) {
             Err(error) if durable::is_full(&error) => return Ok(false),
             written => written?,
         }
@@ -362,16 +362,18 @@ pub(super) fn unflushed(
         }
         opened => opened.map_err(open_error)?,
     };
-    let opened = FileBackend::new(opened).map_err(|error| open_error(io::Error::other(error)))?;
+    let opened = LockedFile::new(opened).map_err(open_error)?;
     let opened = disk.attach(DiskFile::Wal, opened);
-    let length = opened.len().map_err(open_error)?;
+    let length = opened.len().map_err(|error| open_error(error.into()))?;
     if length > MAX_WAL_BYTES || mark.segment_bytes.checked_mul(2) != Some(length) {
         return Err(corrupt(
             "acknowledged entries are missing: its write-ahead log has the wrong length",
         ));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-    opened.read(0, &mut bytes).map_err(open_error)?;
+    opened
+        .read(0, &mut bytes)
+        .map_err(|error| open_error(error.into()))?;
     let (even, odd) = bytes.split_at(bytes.len() / 2);
     let segment_of = |epoch: u64| if epoch.is_multiple_of(2) { even } else { odd };
 

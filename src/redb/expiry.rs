@@ -19,9 +19,7 @@ pub(crate) fn open(
 
 pub(crate) fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> {
     let mut all = Expiries::new();
-    let rows = open(read)?
-        .map(|table| table.range::<&str>(..))
-        .transpose()?;
+    let rows = open(read)?.map(|table| table.range_owned(..)).transpose()?;
     for row in rows.into_iter().flatten() {
         let (key, expiry) = row?;
         // A repeated key shows a corrupt tree, whose scan might never end.

@@ -1,7 +1,7 @@
 //! Reads a redb file's header without redb: the format version, whether the file was closed
 //! cleanly, and which commit it holds.
 //!
-//! Source: `tree_store/page_store/header.rs` of redb 2.6.4 and 4.6.0. The first
+//! Source: `tree_store/page_store/header.rs` of redb 2.6.4 and 5.0.1. The first
 //! 64 bytes hold the magic number, at byte 9 a byte of flags, and the layout;
 //! two commit slots of 128 bytes follow, each protected by xxh3-128.
 //!

@@ -27,6 +27,7 @@
 //!
 //! Writing:
 //! - [`open`]: opens a node's own file with the library, guarded against malformed content.
+//! - [`locked_file`]: the file below the library, which also locks the legacy program out.
 //! - [`build`]: builds new files and verifies them.
 //!
 //! Invariants: of these modules, only `open` and `build` let the library write to a file. A row that
@@ -41,6 +42,7 @@ pub(crate) mod expiry;
 pub(crate) mod header;
 pub(crate) mod last_commit;
 pub(crate) mod leaves;
+pub(crate) mod locked_file;
 pub(crate) mod open;
 pub(crate) mod orphans;
 pub(crate) mod overlay;

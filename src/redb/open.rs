@@ -2,7 +2,7 @@
 //!
 //! A migration verifies all of its source before redb may read it. A node cannot do that for its
 //! own files: it opens them at each start, and the time for a start must not grow with their size.
-//! redb 4.6.0 enforces some bounds itself: no tree has more than 128 levels, and a repair reads no
+//! redb 5 enforces some bounds itself: no tree has more than 128 levels, and a repair reads no
 //! more pages of a tree than the file has. This module enforces the other bounds, for the state
 //! machine and for the Raft log:
 //!
@@ -22,7 +22,7 @@ use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redb::{Builder, Database, ReadTransaction, StorageBackend, TableHandle as _};
+use redb::{BackendError, Builder, Database, ReadTransaction, StorageBackend, TableHandle as _};
 
 use super::header::{HEADER_BYTES, Header, HeaderError};
 use super::tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
@@ -197,7 +197,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
         }
         header.check_slot_versions()?;
         header.check_length()?;
-        let mut read = |at, page: &mut [u8]| file.read(at, page);
+        let mut read = |at, page: &mut [u8]| Ok(file.read(at, page)?);
         tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)?;
         Ok(())
     };
@@ -207,7 +207,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
 /// Forwards the close and lock methods of a [`StorageBackend`] to the inner backend in `file`.
 macro_rules! forward_close_and_locks {
     () => {
-        fn close(&self) -> std::io::Result<()> {
+        fn close(&self) -> Result<(), ::redb::BackendError> {
             self.file.close()
         }
 
@@ -236,11 +236,11 @@ struct CheckedFile<F> {
 }
 
 impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         // redb locks a file before it reads from it, so no other process writes to it now.
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             check(&self.file)?;
@@ -249,20 +249,20 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         let child_bytes = tree::longest_child(out);
         if child_bytes > SHORT_PAGE_BYTES && child_bytes > self.file.len()?.min(LONGEST_PAGE_BYTES)
         {
-            return Err(FileCorruption::HugePage(child_bytes).into());
+            return Err(io::Error::from(FileCorruption::HugePage(child_bytes)).into());
         }
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         StorageBackend::sync_data(&self.file)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.file.write(offset, data)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Every access is bounds-checked: a range outside the page gives `None`.
 //!
-//! Source of the layout: the design document and `tree_store/btree_base.rs` of redb 2.6.4 and 4.6.0.
+//! Source of the layout: the design document and `tree_store/btree_base.rs` of redb 2.6.4 and 5.0.1.
 
 use std::io;
 

@@ -16,7 +16,7 @@
 //!
 //! As in redb, "the user's tables" are those of the application, as opposed to redb's own tables.
 //! Source of the layout of a table's definition: `tree_store/table_tree_base.rs` of redb 2.6.4 and
-//! 4.6.0.
+//! 5.0.1.
 
 use std::io;
 
@@ -28,7 +28,7 @@ use super::page::{
 };
 use super::tables::SNAPSHOTS;
 
-/// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit.
+/// Maximum number of pages between a root and a leaf, both included. redb 5.0.1 has the same limit.
 /// A branch has two children at least, so no tree that redb makes comes near it.
 pub(crate) const MAX_DEPTH: u8 = 128;
 
@@ -108,7 +108,7 @@ pub enum Scope {
     Everything,
     /// What redb reads to open a file and to list its tables, and the root page of each table. Use it for
     /// a file that only Aspen writes.
-    /// It also limits the number of trees: if the pages are malformed, redb 4.6.0 may read the
+    /// It also limits the number of trees: if the pages are malformed, redb 5.0.1 may read the
     /// whole file once for each tree before it notices.
     OwnTables,
 }

@@ -249,6 +249,21 @@ fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
 }
 
 #[test(slow)]
+fn the_legacy_program_cannot_open_the_files_of_a_running_node() {
+    let copy = Scenario::new("legacy", "plain", "redb").copy();
+    let mut node = copy.launch().start();
+    node.ready();
+    for name in ["state-machine.redb", "raft-log.redb"] {
+        let legacy = redb2::Database::open(copy.data().join(name));
+        assert!(
+            matches!(legacy, Err(redb2::DatabaseError::DatabaseAlreadyOpen)),
+            "{name}: {legacy:?}"
+        );
+    }
+    node.stop().with(0);
+}
+
+#[test(slow)]
 fn a_locked_source_is_not_retired_after_a_manual_migration() {
     let scenario = plain().after(|dir| {
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));

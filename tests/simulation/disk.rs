@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aspen::internal::raft_log::{Disk, DiskFile, ManualWriter};
+use aspen::internal::redb::LockedFile;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use redb::StorageBackend;
-use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
@@ -55,7 +55,7 @@ struct State {
     generation: u64,
     on: bool,
     /// The log and its write-ahead log.
-    files: Vec<Arc<FileBackend>>,
+    files: Vec<Arc<LockedFile>>,
     /// Whether a writer task is running.
     writing: bool,
     /// Since the last sync, in order.
@@ -64,7 +64,7 @@ struct State {
 
 #[derive(Debug)]
 struct Write {
-    file: Arc<FileBackend>,
+    file: Arc<LockedFile>,
     offset: u64,
     before: Vec<u8>,
     after: Vec<u8>,
@@ -74,7 +74,7 @@ struct Write {
 #[derive(Debug)]
 struct Attached {
     disk: SimulatedDisk,
-    file: Arc<FileBackend>,
+    file: Arc<LockedFile>,
     generation: u64,
 }
 
@@ -183,7 +183,7 @@ impl SimulatedDisk {
 }
 
 impl Disk for SimulatedDisk {
-    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, part: DiskFile, file: LockedFile) -> Box<dyn StorageBackend> {
         let file = Arc::new(file);
         let mut state = self.state();
         if part == DiskFile::Log {
@@ -225,22 +225,22 @@ impl Attached {
 }
 
 impl StorageBackend for Attached {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         drop(self.powered()?);
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         drop(self.powered()?);
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         drop(self.powered()?);
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.powered()?;
         if !state.lies {
             let others = |write: &Write| !Arc::ptr_eq(&write.file, &self.file);
@@ -249,7 +249,7 @@ impl StorageBackend for Attached {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.powered()?;
         let mut before = vec![0; data.len()];
         self.file.read(offset, &mut before)?;
@@ -263,7 +263,7 @@ impl StorageBackend for Attached {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 }

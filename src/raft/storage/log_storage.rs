@@ -307,10 +307,10 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use redb::StorageBackend;
-    use redb::backends::FileBackend;
 
     use super::*;
     use crate::raft_log::{Disk, DiskFile, ManualWriter};
+    use crate::redb::locked_file::LockedFile;
 
     /// A disk that hangs until `respond` is called.
     #[derive(Default)]
@@ -323,7 +323,7 @@ mod tests {
     }
 
     impl Disk for Hanging {
-        fn attach(&self, _: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
+        fn attach(&self, _: DiskFile, file: LockedFile) -> Box<dyn StorageBackend> {
             Box::new(file)
         }
 

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 
-use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
 
 use super::*;
 use crate::fs::names;
+use crate::redb::locked_file::LockedFile;
 
 /// The faults that a test injects into the file below redb.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl Faults {
         Log::open_with(path, None, recent_bytes, disk).unwrap()
     }
 
-    fn wrap(self: &Arc<Self>, part: DiskFile, file: FileBackend) -> Faulty {
+    fn wrap(self: &Arc<Self>, part: DiskFile, file: LockedFile) -> Faulty {
         let faults = Arc::clone(self);
         Faulty { part, file, faults }
     }
@@ -62,7 +62,7 @@ impl Faults {
 struct FaultyDisk(Arc<Faults>);
 
 impl Disk for FaultyDisk {
-    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, part: DiskFile, file: LockedFile) -> Box<dyn StorageBackend> {
         Box::new(self.0.wrap(part, file))
     }
 
@@ -81,7 +81,7 @@ impl Drop for Held<'_> {
 #[derive(Debug)]
 struct Faulty {
     part: DiskFile,
-    file: FileBackend,
+    file: LockedFile,
     faults: Arc<Faults>,
 }
 
@@ -116,22 +116,22 @@ impl Faulty {
 }
 
 impl StorageBackend for Faulty {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let bytes = out.len() as u64;
         self.faults.read.fetch_add(bytes, Ordering::SeqCst);
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.fails(&self.faults.grow)?;
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let held = self.faults.held.lock().unwrap();
         drop(self.faults.released.wait_while(held, |held| *held).unwrap());
         self.fails(&self.faults.sync)?;
@@ -143,12 +143,12 @@ impl StorageBackend for Faulty {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.fails(&self.faults.write)?;
         self.file.write(offset, data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 
@@ -344,7 +344,7 @@ fn opening_reads_few_of_the_entries_that_are_large() {
     // A debug build of redb reads all of the file.
     let faults = Arc::new(Faults::default());
     let file = File::options().read(true).write(true).open(&path).unwrap();
-    let file = faults.wrap(DiskFile::Log, FileBackend::new(file).unwrap());
+    let file = faults.wrap(DiskFile::Log, LockedFile::new(file).unwrap());
     drop(redb::Builder::new().create_with_backend(file).unwrap());
     let anyway = faults.read.swap(0, Ordering::SeqCst);
 

@@ -11,10 +11,10 @@ pub(crate) const TRANSACTION_BYTES: u64 = 8 << 20;
 pub(crate) const ROWS_PER_REPORT: u64 = 10_000;
 
 /// Defines the tables and functions for the redb crate `$redb`. `$newest` is a function that converts
-/// that crate's errors to those of the newest redb release. `$try` is `?` if `set_durability` can fail
+/// that crate's errors to those of the newest redb release, and `$backend` one that wraps a file for it. `$try` is `?` if `set_durability` can fail
 /// in that crate.
 macro_rules! functions {
-    ($redb:ident, $newest:path $(, $try:tt)?) => {
+    ($redb:ident, $newest:path, $backend:path $(, $try:tt)?) => {
         pub(crate) const KV: $redb::TableDefinition<'_, &str, &str> =
             $redb::TableDefinition::new($crate::redb::tables::KV);
         pub(crate) const META: $redb::TableDefinition<'_, &str, &[u8]> =
@@ -47,7 +47,7 @@ macro_rules! functions {
         /// another file that has taken the name, and redb's lock does not conflict with the
         /// caller's lock on `file`. Closing the database releases that lock.
         pub(crate) fn open(file: &File) -> Result<$redb::Database, $redb::Error> {
-            let file = $redb::backends::FileBackend::new(file.try_clone()?)?;
+            let file = $backend(file.try_clone()?)?;
             Ok($redb::Builder::new()
                 .set_cache_size(super::common::CACHE_BYTES)
                 .create_with_backend(file)?)
@@ -182,10 +182,9 @@ macro_rules! functions {
                 Ok(digester.finish())
             })?;
             if control.stopped() {
-Err(TargetError::Stopped)
-} else {
-Ok(found)
-}
+                return Err(TargetError::Stopped);
+            }
+            Ok(found)
         }
     };
 }

@@ -18,7 +18,7 @@ use crate::rows::metadata::Metadata;
 use crate::rows::stream::Feed;
 use crate::rows::write_error::TargetError;
 
-super::common::functions!(redb2, to_newest_error);
+super::common::functions!(redb2, to_newest_error, redb2::backends::FileBackend::new);
 
 /// Converts an error of redb 2. An I/O error stays an I/O error; any other becomes `Corrupted`.
 fn to_newest_error(error: redb2::Error) -> redb::Error {

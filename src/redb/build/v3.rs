@@ -15,6 +15,7 @@ use crate::model::checksum::{CHECKSUM, RowSum};
 use crate::model::digest::Digester;
 use crate::model::expiry::Expiries;
 use crate::model::idempotency;
+use crate::redb::locked_file::LockedFile;
 use crate::redb::{expiry, tables};
 use crate::rows::control::{CopyControl, VerifiedPart};
 use crate::rows::expected::{Expected, Records, compare_records};
@@ -22,7 +23,7 @@ use crate::rows::metadata::Metadata;
 use crate::rows::stream::Feed;
 use crate::rows::write_error::TargetError;
 
-super::common::functions!(redb, std::convert::identity, ?);
+super::common::functions!(redb, std::convert::identity, LockedFile::new, ?);
 
 pub(crate) const IDEMPOTENCY: TableDefinition<'_, u64, (&str, &[u8])> =
     TableDefinition::new(tables::IDEMPOTENCY);

@@ -36,8 +36,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{FairMutex, Mutex, RwLock};
-use redb::backends::FileBackend;
-use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
+use redb::{
+    Database, ReadableDatabase as _, ReadableTable as _, TableDefinition, WriteTransaction,
+};
 
 use self::replace::PageCount;
 use self::scan::metadata_records;
@@ -60,6 +61,7 @@ use crate::model::expiry::Expiries;
 use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::{self, LogId};
 use crate::os::blocking_pool::assert_may_wait;
+use crate::redb::locked_file::LockedFile;
 use crate::redb::open::{Opened, commit_empty, contained, missing_table};
 use crate::redb::{expiry, open, tables};
 use crate::rows::metadata::Metadata;
@@ -269,7 +271,7 @@ impl RedbBackend {
 /// Opens the database at `path`, and a second handle that identifies its file by inode.
 fn open(
     path: &Path,
-    open_database: fn(FileBackend, usize) -> Result<Opened, redb::Error>,
+    open_database: fn(LockedFile, usize) -> Result<Opened, redb::Error>,
 ) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| match &source {
         // Opening writes to the file. A full disk is no sign of corruption.
@@ -288,7 +290,7 @@ fn open(
         if file.metadata()?.len() == 0 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is empty").into());
         }
-        let database = open_database(FileBackend::new(file)?, CACHE_BYTES)?;
+        let database = open_database(LockedFile::new(file)?, CACHE_BYTES)?;
         let is_same = examined.is_at(path)?;
         Ok((database, examined, is_same))
     };
@@ -331,7 +333,7 @@ impl backend::StorageBackend for RedbBackend {
             let scan = |range: &Range| {
                 let mut page = Collector::new(range);
                 let rows = (Collector::start(range), Bound::Unbounded);
-                for row in table.range::<&str>(rows)? {
+                for row in table.range(rows)? {
                     let (key, value) = row?;
                     if !page.offer(key.value(), value.value()) {
                         break;

@@ -28,7 +28,7 @@ pub(super) fn recall(
     {
         recalled.own = Some((index.value(), decode(row.value().1)?));
     }
-    let mut later = records.range::<u64>((Bound::Excluded(after), Bound::Unbounded))?;
+    let mut later = records.range((Bound::Excluded(after), Bound::Unbounded))?;
     recalled.first_after = index_and_record(later.next().transpose()?)?.map(|(_, first)| first);
     recalled.newest = index_and_record(records.last()?)?.map(|(_, newest)| newest);
     Ok(recalled)

@@ -34,9 +34,9 @@ fn require_order<K: Ord + Copy>(previous: Option<K>, key: K) -> Result<(), redb:
 /// The idempotent writes in the order of the Raft log; `None` if their table does not exist.
 fn idempotency(
     read: &ReadTransaction,
-) -> Result<Option<redb::Range<'static, u64, IdempotencyRow>>, redb::Error> {
+) -> Result<Option<redb::OwnedRange<u64, IdempotencyRow>>, redb::Error> {
     match read.open_table(IDEMPOTENCY) {
-        Ok(table) => Ok(Some(table.range::<u64>(..)?)),
+        Ok(table) => Ok(Some(table.range_owned(..)?)),
         Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
         Err(error) => Err(error.into()),
     }
