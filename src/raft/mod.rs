@@ -1,12 +1,13 @@
 //! The Raft node: it replicates the log and applies the committed entries to the state machine. openraft
 //! runs the consensus algorithm, and only this module uses that crate. The rest of Aspen works through
-//! [`Node`]. A write goes through `router` to the leader, which checks in `disk` that the write may enter
+//! [`Node`]. A write goes through `router` to the leader, which checks in `admission` that the write may enter
 //! the log. `network` and `server` replicate the entry, and on each member `storage` applies it and tells
 //! `ttl` and `watch` which keys have changed.
 //!
 //! - `node`: the handle of a running node; it starts and stops all other parts.
 //! - `start`: checks the log against the state machine, starts openraft, and forms or finds the cluster.
 //! - `router`: takes writes, confirmations of reads and commands to the leader, on this node or another.
+//! - `admission`: every check that a write passes before it enters the log.
 //! - `network`: the connections to other nodes, and the calls that this node makes on them.
 //! - `server`: accepts connections from other nodes, and answers their calls.
 //! - `storage`: implements openraft's log and state machine traits, and decides when the log is purged.
@@ -14,7 +15,7 @@
 //! - `identity`: who this node and its peers are, and which cluster they belong to.
 //! - `membership`: adds and removes members, compares their settings, and reports changes.
 //! - `liveness`: notices that a node or the cluster makes no progress, and transfers leadership.
-//! - `disk`: tracks the health of the disk, and decides whether a write may enter the log.
+//! - `disk`: tracks the health of the disk, and claims room for writes.
 //! - `corruption`: detects and repairs a corrupt state machine.
 //! - `ttl`: removes keys whose TTL has expired.
 //! - `watch`: keeps the recent changes of keys for watchers.
@@ -26,7 +27,7 @@
 //! - `requests`: the arguments and results of requests to the node.
 //! - `error`: why a request or an operator's command fails.
 //! - `start_error`: why a node does not start.
-//! - `timing`: the timeouts of elections, leases and requests.
+//! - `timing`: the timeouts that depend on each other.
 //! - `types`: openraft's types, and their conversion to and from the records on disk.
 //!
 //! Invariants:
@@ -43,6 +44,7 @@
 //!   two exceptions: on a full disk the node waits for space, and with a corrupt state machine it keeps
 //!   running (see `corruption`).
 
+mod admission;
 mod context;
 pub(crate) mod core_state;
 pub(crate) mod corruption;

@@ -14,12 +14,13 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 use tokio::time::{Instant, timeout_at};
 
-use super::disk::health::{HealthChannel, LOCK_TIME, Lock};
+use super::disk::health::{HealthChannel, Lock};
 use super::disk::waits::Waits;
 use super::disk::work_counter::WorkCounter;
 use crate::fs::enospc_retry::EnospcRetry;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
+use crate::raft::timing::LOCK_TIME;
 use crate::store::{Fault, StorageError};
 
 /// After a fault that may be transient ([`Fault::MayPass`]), the work is retried after each of these

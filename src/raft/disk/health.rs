@@ -17,10 +17,6 @@ use crate::raft::timing::LONG_HANG;
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{events, milliseconds};
 
-/// How long writes wait for another process's lock, counted from when the node noticed the lock. A
-/// statement that a person runs manually usually ends sooner, and clients usually wait longer.
-pub(crate) const LOCK_TIME: Duration = Duration::from_secs(5);
-
 /// The shortest time between two log messages about the reserve, because the free space may rise above and
 /// fall below the reserve again and again.
 const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);

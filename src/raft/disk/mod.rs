@@ -5,7 +5,7 @@
 //! enter the log, so that a client knows that a refused write had no effect.
 //!
 //! - `health`: holds the `DiskHealth`, and logs when a fault begins and ends.
-//! - `write_gate`: admits or refuses writes, on the leader and on followers.
+//! - `write_gate`: says whether the disk can take a write, on the leader and on followers.
 //! - `unapplied_writes`: the space that a follower needs for writes that it has not applied yet.
 //! - `usage`: the sizes of the files and the free space, for `/status` and `/health`.
 //! - `work_counter`: counts the operations that were requested and completed.

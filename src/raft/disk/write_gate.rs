@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -15,19 +14,12 @@ use crate::protocol::report::SpaceLevel;
 use crate::protocol::write_result::WriteResult;
 use crate::raft::RequestError;
 use crate::raft::shared_state::SharedState;
+use crate::raft::timing::{REFUSED_SNAPSHOT_TIME, SPACE_TIME};
 use crate::raft_log::Log;
 use crate::store::StateMachine;
 use crate::store::disk_reserve::{
     Claim, NoSpace, POLL_INTERVAL, SpaceAccount, SpaceRequest, SpaceShortage,
 };
-
-/// How long a write waits for space that is about to become free. This is half of the time that a client's
-/// write may take in total.
-pub(crate) const SPACE_TIME: Duration = Duration::from_secs(5);
-
-/// How long a refused snapshot is reported. A leader repeats its offer twice a second, so after this time
-/// no leader has a snapshot for this node any more.
-const REFUSED_SNAPSHOT_TIME: Duration = Duration::from_secs(30);
 
 /// Decides whether a write may enter the log.
 pub(crate) struct WriteGate {

@@ -20,8 +20,9 @@ use crate::protocol::advice::{NodeState, next_step};
 use crate::protocol::peer::Hello;
 use crate::raft::context::Context;
 use crate::raft::identity::records;
+use crate::raft::network::LocalNode;
 use crate::raft::network::handshake::sanitize;
-use crate::raft::network::{CONNECT_TIME, LocalNode};
+use crate::raft::timing::CONNECT_TIME;
 
 /// How often a waiting node checks whether it is fenced.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

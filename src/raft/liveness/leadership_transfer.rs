@@ -20,18 +20,12 @@ use crate::raft::Leadership;
 use crate::raft::context::Context;
 use crate::raft::network::LocalNode;
 use crate::raft::storage::state_machine::Raft;
+use crate::raft::timing::{MATCH_TIME, MAX_TRANSFER_TIME};
 use crate::raft::types::{Types, to_log_id};
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. An election normally takes less than two timeouts.
 const TRANSFER_TIMEOUTS: u32 = 4;
-
-/// The longest that a transfer may take, however long the election timeout is.
-const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
-
-/// How long writes are held back for the successor. Their clients wait for a leader for twice as long, which
-/// leaves time for the election.
-const MATCH_TIME: Duration = Duration::from_millis(2_500);
 
 /// How long until the next check for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

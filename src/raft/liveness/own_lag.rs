@@ -14,10 +14,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::storage::state_machine::Raft;
-use crate::raft::timing::REQUEST_TIME;
-
-/// A node is behind if entries wait this long: its linearizable reads are about to time out.
-const BEHIND: Duration = Duration::from_secs(REQUEST_TIME.as_secs() / 2);
+use crate::raft::timing::BEHIND_TIME;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -74,7 +71,7 @@ impl OwnLag {
         let measure = self.0.lock();
         let (missing, time) = (measure.missing, measure.previous.max(measure.waited()));
         let seconds = time.as_secs();
-        (time >= BEHIND).then(|| {
+        (time >= BEHIND_TIME).then(|| {
             format!("this node is behind its cluster by {seconds} s; entries to apply: {missing}")
         })
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::protocol::peer::CommandRefusal;
 use crate::protocol::report::{LogProgress, Report, SpaceLevel};
 use crate::raft::disk::waits::Waits;
-use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW};
+use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW, TTL_OVERDUE};
 
 /// A leader gives way to a voter whose quorum commits this many times as fast. With a smaller factor,
 /// leadership would move back and forth between nodes with erratic disks.
@@ -31,10 +31,6 @@ const CHECKPOINT_SYNCS: u32 = 8;
 /// A cluster without disk space for writes stays ready for this long, because it still serves reads and
 /// deletes, and a purge of the log often makes room again.
 const NO_ROOM_TIME: Duration = Duration::from_secs(30);
-
-/// TTLs stop when the current wait is this much longer than usual. This is longer than the
-/// interval at which the TTL clock asks for the leader's report, so the clock sees every commit.
-const OVERDUE: Duration = Duration::from_millis(300);
 
 /// How many entries a voter may lack and still count as caught up. Under load some are always in
 /// flight, and replicating this many takes less time than an election.
@@ -260,7 +256,7 @@ impl ClusterProgress {
     /// cannot store a renewal, the renewal waits.
     pub(super) fn is_paused(&self) -> bool {
         let writes = self.waits.writes;
-        writes.current > writes.usual() + OVERDUE || self.own.log.room < SpaceLevel::Deletes
+        writes.current > writes.usual() + TTL_OVERDUE || self.own.log.room < SpaceLevel::Deletes
     }
 
     /// Whether member `id` has recently needed half of the stall timeout for a sync.

@@ -20,14 +20,10 @@ use super::progress::can_store;
 use crate::model::entry::Vote;
 use crate::raft::context::Context;
 use crate::raft::router::Router;
-use crate::raft::timing::{REQUEST_TIME, stall_timeout};
+use crate::raft::timing::{ELECTION_TIME, REQUEST_TIME, stall_timeout};
 use crate::raft::types::to_vote;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long unserved followers try to elect another leader, which is enough for the slowest supported
-/// disks. Then they listen to the old leader again, because it cannot recover while it is ignored.
-const ELECTION_TIME: Duration = Duration::from_secs(25);
 
 /// Runs until it is dropped.
 pub(crate) async fn run(router: Router) {

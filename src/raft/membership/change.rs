@@ -28,12 +28,9 @@ use crate::raft::liveness::leadership_transfer::{
 use crate::raft::liveness::observe::{self, matched};
 use crate::raft::liveness::progress::is_reachable;
 use crate::raft::storage::state_machine::Raft;
-use crate::raft::timing::REQUEST_TIME;
+use crate::raft::timing::{CATCH_UP_TIME, REQUEST_TIME};
 use crate::raft::types::Types;
 use crate::telemetry::milliseconds;
-
-/// How long a change waits for a learner to catch up before it reports the learner's progress.
-const CATCH_UP_TIME: Duration = Duration::from_secs(8);
 
 /// How many election timeouts a change waits for silent voters before it is refused. The wait is
 /// needed because a newly elected leader has not heard from any voter yet.

@@ -26,7 +26,8 @@ use crate::protocol::member_settings::{
     ApiProtection, MemberSettings, TokenFingerprints, roles_with_other_tokens,
 };
 use crate::raft::identity::peer_identities::ProcessClass;
-use crate::raft::network::{CONNECT_TIME, PeerError, Peers, grpc};
+use crate::raft::network::{PeerError, Peers, grpc};
+use crate::raft::timing::CONNECT_TIME;
 use crate::telemetry::events;
 
 /// The pause between two rounds of questions, and so the time in which a reload is noticed.

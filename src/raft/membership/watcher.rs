@@ -14,8 +14,9 @@ use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::context::Context;
 use crate::raft::identity::{announce_feature_level, cluster_id, records};
 use crate::raft::liveness::leadership_transfer;
-use crate::raft::network::{CONNECT_TIME, Peers};
+use crate::raft::network::Peers;
 use crate::raft::router::Router;
+use crate::raft::timing::CONNECT_TIME;
 use crate::raft::types::{addresses, to_stored};
 use crate::telemetry::events;
 

@@ -18,13 +18,14 @@ use tokio::time::{Instant, sleep};
 
 use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
-use super::{APPEND_TIME, Link, PeerError, Peers, append, rpc_error};
+use super::{Link, PeerError, Peers, append, rpc_error};
 use crate::protocol::peer::{Call, Candidacy, PeerResponse, Transferred};
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::error::report_storage_failure;
 use crate::raft::snapshot::outgoing::SnapshotFiles;
 use crate::raft::snapshot::send::send;
 use crate::raft::storage::state_machine::{RaftSnapshot, SnapshotData};
+use crate::raft::timing::{APPEND_TIME, MIN_CONNECT_TIME, VOTE_TIME};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::store::StorageError;
 use crate::telemetry::events;
@@ -33,13 +34,6 @@ use crate::telemetry::storage_failure::Operation;
 /// The pause after this node had no disk space to make a snapshot. Without the pause, openraft would
 /// ask for the next snapshot at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
-
-/// The minimum timeout for connecting to a peer. A heartbeat's own timeout may be too short for that.
-const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
-
-/// How long a candidate waits for a vote. The time is long because the voter must sync its vote first.
-/// The wait does not delay a later election.
-const VOTE_TIME: Duration = Duration::from_secs(30);
 
 /// After how many heartbeat intervals an unanswered heartbeat is given up. openraft sends no other
 /// heartbeat to that follower until then. A follower whose disk hangs before its vote is durable does

@@ -16,7 +16,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,15 +31,13 @@ use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
 use crate::raft::identity::predecessors::replaced_message;
+use crate::raft::timing::TCP_CONNECT_TIME;
 
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
 /// The maximum number of characters that [`sanitize`] keeps of a text from a peer. Every
 /// reason that a node sends must fit, with any node ID.
 const MAX_REASON_CHARS: usize = 500;
-/// The timeout for the TCP connection. It is a little shorter than `CONNECT_TIME`: see [`connect`].
-const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
-
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {

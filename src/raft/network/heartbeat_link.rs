@@ -8,7 +8,8 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::peer_connections::OpenConnection;
-use super::{CONNECT_TIME, Link, Peers};
+use super::{Link, Peers};
+use crate::raft::timing::CONNECT_TIME;
 
 #[derive(Default)]
 pub(super) enum HeartbeatLink {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::CONNECT_TIME;
 use super::handshake::HandshakeError;
 use super::peer_connections::Peers;
 use crate::protocol::peer::Purpose;
+use crate::raft::timing::CONNECT_TIME;
 
 impl Peers {
     /// The ID of a node in `members` that answers and belongs to another cluster, if there is one.

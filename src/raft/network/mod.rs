@@ -75,8 +75,6 @@ mod refusal_log;
 pub(super) mod traffic;
 pub(super) mod transport;
 
-use std::time::Duration;
-
 pub(super) use self::local_node::LocalNode;
 pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
@@ -88,12 +86,6 @@ use crate::telemetry::events;
 /// 1 Gbit/s needs about 70 ms for 8 MiB. That keeps a peer busy, although it answers only after its
 /// fsync.
 const WINDOW_BYTES: usize = 8 << 20;
-
-/// How long connecting and the handshake may take.
-pub(super) const CONNECT_TIME: Duration = Duration::from_secs(2);
-
-/// How long an append may wait for its response while no data flows: three syncs of a very slow disk.
-const APPEND_TIME: Duration = Duration::from_secs(10);
 
 /// Whether `members` contains a node other than `id`.
 pub(super) fn has_others<'a>(members: impl IntoIterator<Item = &'a u64>, id: u64) -> bool {

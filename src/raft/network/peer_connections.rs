@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
+use super::LocalNode;
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::keep_alive::{self, PING_INTERVAL, PING_TIMEOUT, Receipts};
@@ -26,11 +27,11 @@ use super::reachability::{Reachability, peer_name};
 use super::traffic::Traffic;
 use super::transport::tcp::Connection;
 use super::transport::tls::PeerCertificates;
-use super::{CONNECT_TIME, LocalNode};
 use crate::model::entry::Vote;
 use crate::model::raft_metadata::LogId;
 use crate::protocol::advice::{NodeState, next_step};
 use crate::protocol::peer::{Call, PeerResponse, Process, Purpose, decode};
+use crate::raft::timing::CONNECT_TIME;
 use crate::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";

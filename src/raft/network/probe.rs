@@ -7,8 +7,9 @@ use futures_util::stream;
 use tonic::Code;
 
 use super::grpc::SETTINGS;
-use super::{CONNECT_TIME, PeerError, Peers};
+use super::{PeerError, Peers};
 use crate::protocol::peer::{Call, PeerResponse};
+use crate::raft::timing::CONNECT_TIME;
 
 /// The size of the large message: more than a jumbo frame, but sent in less than a second on the
 /// slowest supported link.

@@ -23,7 +23,10 @@ struct Keys {
 }
 
 impl Node {
-    pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
+    pub(in crate::raft) async fn check_keys_of(
+        &self,
+        request: &Request,
+    ) -> Result<(), RequestError> {
         // A corrupt member that can repair itself needs no check: it leaves the write to an intact leader.
         let corruption = self.0.context.shared.corruption.now();
         let stays_corrupt =

@@ -1,12 +1,9 @@
 //! Writes and reads of keys.
 
-use tokio::time::sleep_until;
-
 use super::Node;
 use crate::model::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::corruption::actions::forwarded_read::ReadTarget;
-use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester};
 use crate::store::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
@@ -26,20 +23,6 @@ impl Node {
     /// error, it is never applied.
     pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
         self.write_for(Requester::on(None), request).await
-    }
-
-    pub(crate) async fn write_for(
-        &self,
-        requester: Requester,
-        request: Request,
-    ) -> Result<AppliedWrite, RequestError> {
-        self.check_keys_of(&request).await?;
-        self.0.router.require_level(request.feature_level()).await?;
-        if let Some(start) = self.0.context.history.lock_queues.draw(&request) {
-            sleep_until(start).await;
-        }
-        let router = &self.0.router;
-        router.write(request, requester, LEADER_WAIT_LIMIT).await
     }
 
     /// The value of a key.

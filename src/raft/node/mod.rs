@@ -110,7 +110,6 @@ struct RunningNode {
 }
 
 impl Node {
-    #[cfg(test)]
     pub(super) fn router(&self) -> &Router {
         &self.0.router
     }
@@ -135,7 +134,7 @@ impl Node {
         if may_replace_cluster {
             // This cluster may replace an old one whose leader still runs. That leader calls this node
             // within this time, and so is fenced before this node serves a client.
-            tokio::time::sleep(network::CONNECT_TIME).await;
+            tokio::time::sleep(super::timing::CONNECT_TIME).await;
         }
         if may_be_member {
             accidental_cluster::wait_for_former_peers(&node.0.context).await;

@@ -14,8 +14,8 @@ use crate::model::entry::Request;
 use crate::protocol::peer::{Command, CommandOutcome, CommandRefusal};
 use crate::protocol::write_result::WriteResult::{Corrupt, DiskFull, Locked, Stalled};
 use crate::raft::liveness::leadership_transfer::leader_metrics;
-use crate::raft::network::{CONNECT_TIME, LocalNode};
-use crate::raft::timing::LEADER_WAIT_LIMIT;
+use crate::raft::network::LocalNode;
+use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT};
 use crate::raft::types::RaftMembership;
 use crate::raft::{CommandError, RequestError};
 

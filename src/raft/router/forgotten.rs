@@ -11,7 +11,7 @@
 
 use tokio::time::timeout;
 
-use super::{Route, Router};
+use super::Router;
 use crate::model::entry::{Idempotent, Request};
 use crate::model::idempotency::{self, Recollection};
 use crate::os::blocking_pool::READS;
@@ -20,32 +20,20 @@ use crate::raft::timing::REQUEST_TIME;
 use crate::store::without_row_check;
 
 impl Router {
-    /// Like [`Self::propose_all`], for writes that may each have an `after`.
-    pub(super) async fn propose_unless_forgotten(
+    /// The recorded result of a write, or its refusal. `None` if the write may enter the log.
+    pub(in crate::raft) async fn result_from_records(
         &self,
-        writes: Vec<(Request, Option<u64>)>,
-    ) -> Vec<WriteResult> {
-        let mut requests = Vec::new();
-        let mut decided = Vec::new();
-        for (request, after) in writes {
-            let result = match (&request, after) {
-                (Request::Idempotent(write), Some(after))
-                    if !idempotency::outlasts(self.entries_ahead_of_write(after)) =>
-                {
-                    Box::pin(self.consult_records(write, after)).await
-                }
-                _ => None,
-            };
-            if result.is_none() {
-                requests.push(request);
+        request: &Request,
+        after: Option<u64>,
+    ) -> Option<WriteResult> {
+        match (request, after) {
+            (Request::Idempotent(write), Some(after))
+                if !idempotency::outlasts(self.entries_ahead_of_write(after)) =>
+            {
+                Box::pin(self.consult_records(write, after)).await
             }
-            decided.push(result);
+            _ => None,
         }
-        let mut proposed = self.propose_all(requests).await.into_iter();
-        let results = decided.into_iter();
-        results
-            .filter_map(|result| result.or_else(|| proposed.next()))
-            .collect()
     }
 
     pub(super) fn last_log_index(&self) -> u64 {
@@ -61,11 +49,8 @@ impl Router {
     /// Looks `write` up in the idempotency records. Returns its recorded result or a refusal, or `None`
     /// if the write may enter the log.
     async fn consult_records(&self, write: &Idempotent, after: u64) -> Option<WriteResult> {
-        if let Some(refusal) = self.write_refusal() {
+        if let Some(refusal) = self.refusal_of_all_writes() {
             return Some(refusal);
-        }
-        if !matches!(self.route(), Route::Me) {
-            return Some(WriteResult::NotLeader);
         }
         let machine = self.context.state_machine.clone();
         let key = write.key.clone();

@@ -12,12 +12,9 @@ use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::membership::{change, own_address};
 use crate::raft::network::handshake::{HandshakeError, sanitize};
+use crate::raft::timing::COMMAND_TIME;
 use crate::raft::{CommandError, Leadership};
 use crate::telemetry::Chain;
-
-/// Timeout for a forwarded command. A command can have several steps on the leader, each with its
-/// own timeout. If they take longer than this together, the command is unconfirmed.
-const COMMAND_TIME: Duration = Duration::from_secs(25);
 
 impl Router {
     /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.

@@ -5,7 +5,7 @@
 //! for as long as the caller allows. Reads are answered from the local state machine; the leader only
 //! says which entry has to be applied first.
 //!
-//! - `write_batcher`: groups writes, and proposes or forwards them.
+//! - `write_batcher`: groups writes, and hands them to `raft::admission` or forwards them.
 //! - `requester`: drops a write whose client may have given up.
 //! - `forgotten`: refuses an idempotent write if the record of an earlier attempt may be gone.
 //! - `feature_level`: raises the cluster's feature level when a write first needs it.
@@ -60,8 +60,7 @@ use self::write_batcher::PendingWrite;
 use super::context::Context;
 use super::liveness::leadership_transfer::is_established_leader;
 use super::liveness::observe;
-use super::network::{CONNECT_TIME, PeerError};
-use super::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
+use super::network::PeerError;
 use super::types::from_log_id;
 use super::{AppliedWrite, Consistency, RequestError};
 use crate::model::entry::Request;
@@ -69,6 +68,7 @@ use crate::model::raft_metadata::LogId;
 use crate::protocol::peer::{Call, PeerResponse};
 use crate::protocol::report::Report;
 use crate::protocol::write_result::WriteResult;
+use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT, REQUEST_TIME};
 
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -422,6 +422,12 @@ impl Router {
         leads.then(|| self.context.gate.refusal()).flatten()
     }
 
+    /// Why no write may enter this node's log now; `None` if it leads and accepts writes.
+    pub(super) fn refusal_of_all_writes(&self) -> Option<WriteResult> {
+        let not_leader = || (!matches!(self.route(), Route::Me)).then_some(WriteResult::NotLeader);
+        self.write_refusal().or_else(not_leader)
+    }
+
     fn route(&self) -> Route {
         let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -476,7 +482,7 @@ impl Router {
 
     /// Returns once node `id` does not lead any more, as far as this node knows, or once openraft
     /// has stopped.
-    async fn until_deposed(&self, id: u64) {
+    pub(super) async fn until_deposed(&self, id: u64) {
         let mut metrics = self.context.raft.server_metrics();
         while metrics.borrow_watched().current_leader == Some(id) {
             if metrics.changed().await.is_err() {

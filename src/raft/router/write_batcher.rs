@@ -5,7 +5,6 @@
 //! s. It is then unconfirmed, unless it has an idempotency key, with which it goes on to the next leader.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -13,19 +12,14 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::WriteOption;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::Instant;
 
 use super::requester::Requester;
 use super::{Route, Router};
 use crate::model::entry::Request;
-use crate::os::blocking_pool::READS;
 use crate::os::pauses::{Moment, Pause};
 use crate::protocol::peer::{Call, PeerResponse};
 use crate::protocol::write_result::WriteResult;
-use crate::raft::disk::write_gate::SPACE_TIME;
 use crate::raft::timing::REQUEST_TIME;
-use crate::store::disk_reserve::SpaceRequest;
-use crate::store::without_row_check;
 use crate::telemetry::Chain;
 
 /// The maximum number of writes in one message.
@@ -37,9 +31,6 @@ const BATCH_BYTES: usize = 1 << 20;
 /// How many messages with writes may be in flight at once. Each message waits for one fsync on the
 /// leader and one on a follower. The log can sync the writes of several messages together.
 const MAX_IN_FLIGHT: usize = 8;
-
-/// A renewal may lengthen a value up to this size, as a counter or a time in a heartbeat does.
-const SHORT_VALUE_BYTES: usize = 256;
 
 /// How long after a pause of its process (`os::pauses`) a leader may still be reading writes that were
 /// forwarded before or during the pause.
@@ -82,7 +73,7 @@ impl Router {
             return vec![WriteResult::NotLeader; writes.len()];
         }
         let _in_flight = self.forwarded_writes.subscribe();
-        self.propose_unless_forgotten(writes).await
+        self.admit_and_propose(writes).await
     }
 
     /// Proposes a request that only a leader may make, if this node leads. Returns whether it is
@@ -90,99 +81,13 @@ impl Router {
     /// together with all other writes in the same message.
     pub(crate) async fn propose_as_leader(&self, request: Request) -> bool {
         matches!(
-            self.propose_all(vec![request]).await[..],
+            self.admit_and_propose(vec![(request, None)]).await[..],
             [WriteResult::Written { .. }]
         )
     }
 
-    /// Proposes writes on this node, if it leads, and never forwards them. Returns one result for
-    /// each request.
-    pub(super) async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
-        let count = requests.len();
-        // If another process has locked the database, wait briefly for that lock to end: these
-        // writes are not in the log yet, so they can still be refused. Stop waiting if this node no
-        // longer leads.
-        tokio::select! {
-            biased;
-            _ = self.context.shared.unlocked() => {}
-            () = self.until_deposed(self.context.id) => {}
-        }
-        drop(self.context.shared.transfer.read().await);
-        if let Some(result) = self.write_refusal() {
-            return vec![result; count];
-        }
-        if !matches!(self.route(), Route::Me) {
-            return vec![WriteResult::NotLeader; count];
-        }
-        let mut space_requests: Vec<_> = requests.iter().map(SpaceRequest::of).collect();
-        if self.context.space.check().is_err() {
-            for (space_request, request) in space_requests.iter_mut().zip(&requests) {
-                space_request.is_renewal = Box::pin(self.is_renewal(request)).await;
-            }
-        }
-        let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
-        let deadline = Instant::now() + SPACE_TIME;
-        // One iteration admits all writes, unless the disk is nearly full or the state machine is corrupt.
-        while let Some(space_requests @ [_, ..]) = space_requests.get(results.len()..) {
-            let corruption = &self.context.shared.corruption;
-            let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
-                Ok(count) => {
-                    self.context
-                        .gate
-                        .claim(&space_requests[..count], deadline)
-                        .await
-                }
-                Err(refusal) => Err(refusal),
-            };
-            match claimed {
-                Ok(claim) => {
-                    let admitted = requests.by_ref().take(claim.writes).collect();
-                    results.append(&mut self.propose(admitted).await);
-                }
-                Err(refusal) => results.extend(requests.next().map(|_| refusal)),
-            }
-        }
-        let mut outcomes = space_requests.iter().zip(&results);
-        if outcomes.any(|(it, result)| {
-            it.adds && !it.is_renewal && matches!(result, WriteResult::Written { .. })
-        }) {
-            self.context
-                .shared
-                .adding_writes
-                .fetch_add(1, Ordering::Relaxed);
-        }
-        results
-    }
-
-    /// Whether `request` gives a TTL only to keys that have one, and makes no long value longer.
-    async fn is_renewal(&self, request: &Request) -> bool {
-        let Some(transaction) = request.transaction().filter(|it| it.sets_only_ttls()) else {
-            return false;
-        };
-        for (key, value, _) in &transaction.set {
-            if !self.context.timers.is_running(key) {
-                return false;
-            }
-            if value.len() > SHORT_VALUE_BYTES
-                && self.stored_length(key).await.flatten() < Some(value.len())
-            {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// The length of the value that this node has for `key`, if any. `None` if it cannot be read.
-    pub(super) async fn stored_length(&self, key: &str) -> Option<Option<usize>> {
-        let machine = self.context.state_machine.clone();
-        let keys = [key.to_owned()];
-        let values = READS.run(move || without_row_check(|| machine.get(&keys)));
-        let value = values.await.ok()?.ok()??.pop()?;
-        Some(value.map(|value| value.len()))
-    }
-
     /// Appends writes to the log, and returns their results once they are applied.
-    async fn propose(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+    pub(in crate::raft) async fn propose(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
         let bytes = requests.iter().map(Request::bytes).sum();
         let mut results = Vec::with_capacity(count);
@@ -279,7 +184,7 @@ impl Router {
             })
             .unzip();
         let results = match self.route() {
-            Route::Me => self.propose_unless_forgotten(with_after(writes)).await,
+            Route::Me => self.admit_and_propose(with_after(writes)).await,
             Route::Other { id, address } => {
                 // Boxed, or a leader would copy this large future with each batch.
                 let mut forwarded = Box::pin(self.forward_writes(id, &address, writes));

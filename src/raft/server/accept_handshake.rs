@@ -3,8 +3,6 @@
 //! Both nodes print the reason for a refusal. So the reasons in this file name nodes by their IDs:
 //! "this node" would be ambiguous.
 
-use std::time::Duration;
-
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -19,11 +17,7 @@ use crate::raft::network::handshake::{
 };
 use crate::raft::network::transport::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
-
-/// The timeout for asking which process runs at a node's address. That happens during a handshake.
-/// The connecting peer waits only `CONNECT_TIME` for the whole handshake, so this timeout must be
-/// much shorter.
-const IDENTIFY_TIME: Duration = Duration::from_millis(700);
+use crate::raft::timing::IDENTIFY_TIME;
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
 pub(crate) async fn respond<S>(

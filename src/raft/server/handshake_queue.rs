@@ -17,11 +17,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Service, accept_handshake};
 use crate::protocol::peer::Process;
-use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
 use crate::raft::network::keep_alive::{self, Receipts};
 use crate::raft::network::transport::tcp::Connection;
 use crate::raft::network::transport::tls::PeerCertificates;
+use crate::raft::timing::CONNECT_TIME;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of concurrent handshakes. A handful of members need one or two each. A

@@ -17,9 +17,10 @@ use crate::os::blocking_pool::blocking;
 use crate::protocol::peer::{Hello, MigrationProgress, Verdict};
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::transport::tcp::{Connection, Listener};
-use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
+use crate::raft::network::{LocalNode, has_others};
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
+use crate::raft::timing::CONNECT_TIME;
 use crate::telemetry::Chain;
 
 /// How often a starting node checks whether a migration is running. A migration that is shorter

@@ -27,6 +27,7 @@ use crate::raft::network::grpc;
 use crate::raft::network::peer_connections::{Link, Peers};
 use crate::raft::network::peer_error::{PeerError, encode_for};
 use crate::raft::snapshot::incoming::STALL_TIME;
+use crate::raft::timing::SNAPSHOT_PAUSE;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// The maximum number of bytes of the snapshot in one message.
@@ -37,9 +38,6 @@ const MAX_QUEUED_CHUNKS: usize = 2;
 
 /// How long the receiver may take to install: it checks and syncs every page.
 const INSTALL_TIME: Duration = Duration::from_secs(600);
-
-/// How long to wait before the next attempt.
-const PAUSE: Duration = Duration::from_millis(500);
 
 /// How far a transfer has come, over all its attempts.
 struct TransferProgress {
@@ -161,7 +159,7 @@ pub(crate) async fn send(
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(SNAPSHOT_PAUSE).await;
     }
 }
 
@@ -291,7 +289,7 @@ mod tests {
     async fn is_retried(progress: &mut TransferProgress, from: u64, to: u64) -> bool {
         progress.resume_at(from);
         progress.advance_to(to);
-        tokio::time::advance(STALL_TIME + PAUSE).await;
+        tokio::time::advance(STALL_TIME + SNAPSHOT_PAUSE).await;
         progress.retry_after_failure()
     }
 

@@ -21,13 +21,14 @@ use crate::model::entry::{Entry, Payload};
 use crate::model::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::identity::cluster_view::new_cluster_id;
-use crate::raft::network::{CONNECT_TIME, Peers};
+use crate::raft::network::Peers;
 use crate::raft::options::Options;
 use crate::raft::run_state::RunState;
 use crate::raft::shared_state::SharedState;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::Raft;
+use crate::raft::timing::CONNECT_TIME;
 use crate::telemetry::events;
 
 /// The pause between the handshakes of [`Formation::spawn_call_back`]. They only let this node learn

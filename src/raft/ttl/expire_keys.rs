@@ -14,13 +14,12 @@ use crate::model::entry::Request;
 use crate::raft::Consistency;
 use crate::raft::liveness::leadership_transfer::is_established_leader;
 use crate::raft::router::Router;
+use crate::raft::timing::TTL_CONFIRM_INTERVAL;
 
 /// Keys that become due within this time share an entry.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of keys that one entry removes, because other writes wait behind that entry.
 const MAX_KEYS: usize = 1000;
-/// How often a node with timers asks whether its cluster works.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// The first and the longest interval between two saves of the clock. The intervals begin short, so that
 /// the saved clock advances even if the node is killed soon after each start.
 const SAVE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
@@ -65,7 +64,7 @@ async fn run_clock(router: &Router, (save_at, interval): &mut (Instant, Duration
                 *interval = SAVE_INTERVALS.1.min(*interval * 5 / 4);
             }
         }
-        sleep(CONFIRM_INTERVAL).await;
+        sleep(TTL_CONFIRM_INTERVAL).await;
     }
 }
 

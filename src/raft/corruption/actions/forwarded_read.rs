@@ -18,11 +18,11 @@ use super::members::other_members;
 use crate::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
 use crate::protocol::peer::{decode, encode};
 use crate::raft::context::Context;
-use crate::raft::network::{CONNECT_TIME, grpc};
+use crate::raft::network::grpc;
 use crate::raft::requests::Consistency;
 use crate::raft::router::Router;
 use crate::raft::snapshot::incoming::{internal_error, next_message};
-use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
+use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
 /// After this time without a response, the next member is asked too, because the first may be down.

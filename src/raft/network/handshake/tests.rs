@@ -131,7 +131,7 @@ async fn a_failed_connect_is_not_reported_as_a_broken_handshake() {
     }
     let mut local = local(1, "c");
     local.connector.set_transport(Arc::new(Silent));
-    let time_limit = Duration::from_secs(60);
+    let time_limit = std::time::Duration::from_secs(60);
     let linked = peers(local).link(2, "127.0.0.1:7000", time_limit).await;
     let reason = Chain(&linked.map(drop).unwrap_err()).to_string();
     assert!(

@@ -4,16 +4,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::raft::timing::ALL_STARTED;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::sleep;
 
 /// How long an attempt runs before the next address is tried as well. curl waits as long.
 const HEAD_START: Duration = Duration::from_millis(200);
-
-/// Every address is tried within this time, however many there are. The rest of the connect timeout is
-/// for the lookup and the handshake.
-const ALL_STARTED: Duration = Duration::from_millis(600);
 
 /// Returns the first connection that `connect` makes, or else the last error.
 pub(super) async fn connect_to_any<T, F: Future<Output = io::Result<T>>>(

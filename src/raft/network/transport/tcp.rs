@@ -5,7 +5,6 @@ use std::fmt::Debug;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Once};
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -17,6 +16,7 @@ use tokio::time::timeout;
 
 use super::happy_eyeballs::connect_to_any;
 use crate::os::blocking_pool::NAMES;
+use crate::raft::timing::LOOK_UP_TIME;
 use crate::telemetry::events;
 
 /// A connection.
@@ -38,10 +38,6 @@ pub trait Transport: Debug + Send + Sync {
     /// When the address cannot be bound.
     fn listen(&self, on: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
-
-/// How long to wait for a name server if an earlier response is available: a fraction of the connect
-/// timeout.
-const LOOK_UP_TIME: Duration = Duration::from_millis(500);
 
 /// The last addresses that each name resolved to. With them, nodes can reconnect while no name
 /// server answers. An outdated address is safe: the handshake checks which node answers there.
@@ -207,6 +203,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
     use std::sync::mpsc::channel;
+    use std::time::Duration;
 
     use futures_util::future::join_all;
 
