@@ -140,7 +140,9 @@ impl Page {
 fn commands() -> Vec<(String, String)> {
     let mut command = aspen::internal::ctl::CtlArguments::command();
     command.build();
-    let commands = command.get_subcommands().filter(|c| c.get_name() != "help");
+    let commands = command
+        .get_subcommands()
+        .filter(|c| c.get_name() != "help" && !c.is_hide_set());
     let entries = commands.map(|command| {
         let arguments = command.get_arguments().filter(|a| !a.is_global_set());
         let arguments = arguments.filter(|argument| argument.get_id() != "help");

@@ -66,7 +66,7 @@ keep_legacy_files() {
       done
     fi
   done
-  # Until `aspenctl upgrade --prepare-units` removes this file, our program starts in no legacy unit.
+  # Until `aspenctl service-helper prepare-units` removes this file, our program starts in no legacy unit.
   if is_foreign /usr/bin/aspen-node && [ ! -e "$root/etc/aspen-upgrade-pending" ]; then
     to_undo "rm -f '$root/etc/aspen-upgrade-pending'" || return
     install -m 644 /dev/null "$root/etc/aspen-upgrade-pending" || return
@@ -235,7 +235,7 @@ after_transaction() {
   else
     restore || return
     find "$state" -maxdepth 1 -name '*.p*rm' | sed 's|.*/\(.*\)|\1 was not run, because it could harm the node.|'
-    ! has_systemd || aspenctl upgrade --prepare-units
+    ! has_systemd || aspenctl service-helper prepare-units
   fi
   (cd "$state" && rm -rf packages status running files owned users ./*.p*rm)
   rmdir --ignore-fail-on-non-empty "$state"

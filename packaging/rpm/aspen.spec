@@ -125,7 +125,7 @@ if rm /run/aspen-not-replaced 2>/dev/null; then
   exit 1
 fi
 if has_systemd && { [ "$1" -eq 0 ] || is_foreign /usr/bin/aspen-node; }; then
-  aspenctl upgrade --stop-nodes
+  aspenctl service-helper stop-nodes
   systemctl --no-reload disable aspen-backup.timer || :
 fi
 [ "$1" -eq 0 ] || exit 0
@@ -151,7 +151,7 @@ give_back %{shared_files}
 [ ! -e /run/aspen-installing ] || exit 0
 # A package of our own name replaces this one, unless it is the legacy one, and that would lose writes.
 if [ "$(rpm -q aspen | wc -l)" -gt 1 ]; then
-  is_foreign /usr/bin/aspen-node && has_systemd && ! aspenctl upgrade --check-replacement || exit 0
+  is_foreign /usr/bin/aspen-node && has_systemd && ! aspenctl service-helper check-replacement || exit 0
   touch /run/aspen-not-replaced
 fi
 put_shared_files %{originals} %{shared_files}

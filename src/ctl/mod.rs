@@ -35,7 +35,7 @@ use self::help::GroupedHelp as _;
 use self::host::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
 pub use self::host::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
-use self::host::{hooks, join, renew, repair, rollback, rotate};
+use self::host::{join, renew, repair, rollback, rotate, service_helper, upgrade};
 use crate::input::address::of_peer as parse_address;
 use crate::input::path::visible_path;
 use crate::input::{quantity, standard_stream};
@@ -202,7 +202,10 @@ enum CtlCommand {
     ///
     /// Run it as root. If a step fails, the legacy node comes back. If the command is interrupted, run it
     /// again, or run aspenctl rollback.
-    Upgrade(hooks::UpgradeOrHook),
+    Upgrade(upgrade::UpgradeOptions),
+    /// Do a job for a unit or a package
+    #[command(hide = true, subcommand)]
+    ServiceHelper(service_helper::Job),
     /// Go back to the legacy node, with all writes since the upgrade
     ///
     /// The legacy node comes back with its own unit, user and paths, on its SQLite backend. aspenctl
@@ -398,6 +401,7 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         | CtlCommand::NewCluster(_) => "works on files and asks no node",
         CtlCommand::Health
         | CtlCommand::Upgrade(_)
+        | CtlCommand::ServiceHelper(_)
         | CtlCommand::Rollback(_)
         | CtlCommand::Join(_)
         | CtlCommand::Rotate(_)
@@ -464,7 +468,8 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::WaitMigration(options) => {
             wait_migration::wait(&client()?, options, connection.timeout, json)
         }
-        CtlCommand::Upgrade(options) => hooks::run(options, json),
+        CtlCommand::Upgrade(options) => upgrade::run(options, json),
+        CtlCommand::ServiceHelper(job) => service_helper::run(job),
         CtlCommand::Rollback(options) => host::roll_back(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
         CtlCommand::Join(options) => join::run(options, json),

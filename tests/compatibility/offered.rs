@@ -60,7 +60,7 @@ fn add_command(lines: &mut Lines, above: &str, command: &clap::Command) {
         let variable = argument.get_env();
         lines.extend(variable.map(|name| format!("variable {}", name.display())));
     }
-    for below in command.get_subcommands() {
+    for below in command.get_subcommands().filter(|it| !it.is_hide_set()) {
         add_command(lines, &path, below);
     }
 }

@@ -14,14 +14,13 @@
 //! - `setup` has the parts of plans that several commands share.
 //! - `upgrade_record` is what an upgrade stores for a rollback.
 //! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
-//! - `hooks` has what the packages and their units have `aspenctl` do.
+//! - `service_helper` has what the packages and their units have `aspenctl` do.
 //! - `status` says why this machine's node is down, and `missed_backup` whether it lacks a backup.
 
 pub(super) mod cluster;
 mod facts;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
-pub(super) mod hooks;
 pub(super) mod join;
 mod lock;
 mod missed_backup;
@@ -35,11 +34,12 @@ pub(super) mod rotate;
 #[cfg(test)]
 mod samples;
 pub(super) mod service;
+pub(super) mod service_helper;
 mod setup;
 pub(super) mod status;
 mod steps;
 mod systemd;
-mod upgrade;
+pub(super) mod upgrade;
 mod upgrade_record;
 mod wait;
 

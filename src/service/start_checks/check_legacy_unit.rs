@@ -115,7 +115,9 @@ pub(in crate::service) fn check_stand_in(loaded: &LoadedConfig) -> Result<(), No
         let mut check = Command::new("/usr/bin/aspenctl");
         return Err(NodeError::System {
             operation: "run aspenctl",
-            source: check.args(["upgrade", "--check-unit", &note.unit]).exec(),
+            source: check
+                .args(["service-helper", "check-config", &note.unit])
+                .exec(),
         });
     }
     Ok(())

@@ -27,14 +27,15 @@ const END_OF_OWN_LINES: &str =
     "# Each installation of the package writes the rest of this file again.";
 /// A playbook may copy the legacy program over the packaged one. Only the latter names aspenctl, and the check
 /// must not run the program. journald can assign a message to the unit only while its process lives, so the
-/// shell waits for that. The reasons for the other lines are in `aspen-node.service`.
+/// shell waits for that. The drop-in outlasts a downgrade, so it passes the credentials in a spelling that the
+/// previous release knows. The reasons for the other lines are in `aspen-node.service`.
 const COMMANDS: &str = r#"RestartPreventExitStatus=64 65 66 73 77 78
 ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr/bin/aspen-node || { echo '/usr/bin/aspen-node is missing, or is the legacy program, which would lose writes. Install the package aspen again. To return to the legacy release, then use aspenctl rollback.' >&2; journalctl --sync; exit 78; }"
-ExecStartPre=-+/usr/bin/timeout 5m /usr/bin/aspenctl upgrade --prepare-start %n
+ExecStartPre=-+/usr/bin/timeout 5m /usr/bin/aspenctl service-helper prepare-start %n
 ExecStartPre=-+/bin/sh -c "timeout 5m /usr/bin/aspenctl upgrade --pass-credentials '%n' || install -D -m 444 /dev/null /run/aspen-credentials/${INVOCATION_ID}"
-ExecReload=+/usr/bin/aspenctl upgrade --reload-unit %n
+ExecReload=+/usr/bin/aspenctl service-helper reload %n
 ExecStopPost=-+/bin/rm -f /run/aspen-credentials/${INVOCATION_ID}
-ExecStopPost=-+/bin/sh -c "case $$EXIT_STATUS in 65 | 77 | 78) aspenctl upgrade --explain '%n'; journalctl --sync; esac"
+ExecStopPost=-+/bin/sh -c "case $$EXIT_STATUS in 65 | 77 | 78) aspenctl service-helper explain '%n'; journalctl --sync; esac"
 "#;
 /// With one of these settings, a unit cannot write to `/etc`. It has a mount namespace already, so a further
 /// mount does not keep what its hooks mount from the node.

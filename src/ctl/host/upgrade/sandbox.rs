@@ -98,7 +98,7 @@ impl ServiceUnit {
                 quoted(&program.to_string_lossy())
             ),
             format!(
-                "ExecStart=:/usr/bin/aspenctl upgrade --check-sandbox {}",
+                "ExecStart=:/usr/bin/aspenctl service-helper check-sandbox {}",
                 quoted(&needs)
             ),
         ];
