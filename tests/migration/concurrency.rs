@@ -250,7 +250,8 @@ fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
 
 #[test(slow)]
 fn the_legacy_program_cannot_open_the_files_of_a_running_node() {
-    let copy = Scenario::new("legacy", "plain", "redb").copy();
+    let scenario = Scenario::new("legacy", "plain", "redb");
+    let copy = scenario.copy();
     let mut node = copy.launch().start();
     node.ready();
     for name in ["state-machine.redb", "raft-log.redb"] {
