@@ -7,8 +7,8 @@
 //! removes any. Each record stores the number and the bytes of all records that were ever made, up
 //! to itself. So the current number and size follow from the newest and the oldest record alone.
 //!
-//! The encoding is [`raft_metadata`]'s; variants are only ever appended. Keys are looked up and
-//! remembered in `src/store/apply.rs`.
+//! The encoding is [`raft_metadata`]'s; variants are only ever appended. The node looks keys up and
+//! remembers them in `store::apply`, and `store::eviction` has the limits.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,94 +17,17 @@ use super::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, UnmetCondition};
 use super::limits::{MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES};
 use super::raft_metadata::{self, RecordError};
 
-/// Maximum number of records. At 10,000 idempotent writes a second, the records cover the last
-/// 26 seconds. That is more than twice as long as a node tries to confirm a write, so a client's
-/// retry usually finds its record. With usual keys, the records take about 40 MB in a file and 60 MB
-/// in memory.
-#[cfg(not(test))]
-pub(crate) const MAX_RECORDS: u64 = 1 << 18;
-/// Small enough for a test to reach.
-#[cfg(test)]
-pub(crate) const MAX_RECORDS: u64 = 24;
-
 /// Maximum total bytes of all records except the oldest one. This bounds memory and snapshots even
 /// if all records are conflicts with the longest values: 15,000 of these fit.
-#[cfg(not(test))]
 pub(crate) const MAX_BYTES: u64 = 64 << 20;
-/// Small enough for a test to reach.
-#[cfg(test)]
-pub(crate) const MAX_BYTES: u64 = 40 << 10;
 
 /// Bytes that are counted for a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// The largest record is that of an unmet condition.
-const MAX_RECORD_BYTES: u64 =
+pub(crate) const MAX_RECORD_BYTES: u64 =
     (RECORD_OVERHEAD_BYTES + MAX_IDEMPOTENCY_KEY_BYTES + MAX_KEY_BYTES + MAX_CONFLICT_VALUE_BYTES)
         as u64;
-
-/// [`MAX_RECORDS`], unless a test gives all nodes a lower `ASPEN_TEST_MAX_RECORDS`.
-fn max_records() -> u64 {
-    #[cfg(debug_assertions)]
-    {
-        static LOWERED: std::sync::LazyLock<Option<u64>> =
-            std::sync::LazyLock::new(|| std::env::var("ASPEN_TEST_MAX_RECORDS").ok()?.parse().ok());
-        if let Some(lowered) = *LOWERED {
-            return lowered;
-        }
-    }
-    MAX_RECORDS
-}
-
-/// How many records fit even if all have the largest size: nearly 8,000.
-fn fewest_records() -> u64 {
-    max_records().min(MAX_BYTES / MAX_RECORD_BYTES)
-}
-
-/// Whether a new record is certain to still exist after `entries` further log entries.
-pub(crate) fn outlasts(entries: u64) -> bool {
-    entries < fewest_records()
-}
-
-/// An allowance for the writes that can enter the log between the leader's check of a write and that
-/// write's own entry. It is about twice as many as a node accepts at a time.
-pub(crate) fn concurrent_writes() -> u64 {
-    fewest_records() / 4
-}
-
-/// The records that the leader needs to decide whether an idempotent write may enter the log. The write
-/// comes with its key and with an index, `after`, which was committed before the write was first sent.
-/// If an earlier attempt was applied, its entry is later than `after`.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Recollection {
-    /// The index of the last applied entry.
-    pub(crate) applied: u64,
-    /// The record of the write's own idempotency key, with the index of the entry that made it.
-    pub(crate) own: Option<(u64, IdempotencyRecord)>,
-    /// The oldest record whose entry is later than `after`.
-    pub(crate) first_after: Option<IdempotencyRecord>,
-    /// The newest of all records.
-    pub(crate) newest: Option<IdempotencyRecord>,
-}
-
-impl Recollection {
-    /// Whether all records later than `after` are certain to still exist after `entries` further log
-    /// entries. `entries` must be at least 1, so that the answer is also false if some of these records
-    /// are evicted already: `first_after` is then the oldest record of a full table, and the next to be
-    /// evicted.
-    pub(crate) fn outlasts(&self, entries: u64) -> bool {
-        let (Some(first), Some(newest)) = (&self.first_after, &self.newest) else {
-            return outlasts(entries);
-        };
-        let bytes = entries.saturating_mul(MAX_RECORD_BYTES);
-        let last = IdempotencyRecord {
-            total_count: newest.total_count.saturating_add(entries),
-            total_bytes: newest.total_bytes.saturating_add(bytes),
-            ..newest.clone()
-        };
-        !last.evicts(first)
-    }
-}
 
 /// The record of one idempotent write, without its key and the index of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,13 +86,6 @@ impl IdempotencyRecord {
             total_bytes: total_bytes.saturating_add(bytes),
             result,
         }
-    }
-
-    /// Whether `oldest` must be removed once this is the newest record.
-    #[must_use]
-    pub fn evicts(&self, oldest: &Self) -> bool {
-        self.total_count.saturating_sub(oldest.total_count) >= max_records()
-            || self.total_bytes.saturating_sub(oldest.total_bytes) > MAX_BYTES
     }
 
     /// The outcome of a later request with this record's key. `index` is that of the record's entry.
@@ -292,20 +208,5 @@ mod tests {
         ));
         let long = RecordedOutcome::from(&found(MAX_CONFLICT_VALUE_BYTES + 1));
         assert_eq!(long, RecordedOutcome::LargeConflict);
-    }
-
-    #[test]
-    fn the_oldest_record_is_evicted_when_count_or_size_exceeds_its_limit() {
-        let first = IdempotencyRecord::after(None, "k", 0, RecordedOutcome::Applied { deleted: 0 });
-        assert_eq!((first.total_count, first.total_bytes), (1, 65));
-        let nth = |total_count, total_bytes| IdempotencyRecord {
-            total_count,
-            total_bytes,
-            ..first.clone()
-        };
-        assert!(!nth(MAX_RECORDS, 65).evicts(&first));
-        assert!(nth(MAX_RECORDS + 1, 65).evicts(&first));
-        assert!(!nth(2, 65 + MAX_BYTES).evicts(&first));
-        assert!(nth(2, 66 + MAX_BYTES).evicts(&first));
     }
 }

@@ -74,7 +74,7 @@ pub(crate) fn is_ending() -> bool {
 #[cold]
 #[track_caller]
 fn end_process(what: &str) -> ! {
-    // Unit tests share their process.
+    // This crate's unit tests share their process. Those of the others show the message with `--nocapture`.
     let _end = (!cfg!(test)).then(|| {
         IS_ENDING.store(true, Ordering::Relaxed);
         // This is the first thing that the panic drops.

@@ -5,6 +5,7 @@ use crate::model::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCond
 use crate::model::expiry::Expiry;
 use crate::model::idempotency::IdempotencyRecord;
 use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
+use crate::store::eviction::evicts;
 
 /// What applying an entry did. Unless its outcome is [`Outcome::Done`], no key has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -90,7 +91,7 @@ fn apply_once<R: Rows>(
     let (key, fingerprint) = (&request.key, request.fingerprint);
     if let Some((first_index, record)) = rows.find_record(key)? {
         match newest {
-            Some(newest) if newest.evicts(&record) => rows.evict_records(newest)?,
+            Some(newest) if evicts(&newest, &record) => rows.evict_records(newest)?,
             _ => return Ok(record.replay(first_index, fingerprint).into()),
         };
     }

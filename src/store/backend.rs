@@ -16,9 +16,9 @@ use super::{
 use crate::config::values::Backend;
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
-use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
 use crate::rows::metadata::Metadata;
+use crate::store::eviction::Recollection;
 
 /// Work that reads all data in one read transaction.
 pub(super) type FullScan<'a> =

@@ -30,10 +30,12 @@ use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::model::entry::Entry;
 use crate::model::expiry::{Expiries, Expiry};
-use crate::model::idempotency::{IdempotencyRecord, Recollection};
+use crate::model::idempotency::IdempotencyRecord;
 use crate::model::raft_metadata;
 use crate::rows::metadata::Metadata;
 use crate::rows::sink::StopScan;
+use crate::store::eviction::Recollection;
+use crate::store::eviction::evicts;
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
@@ -147,7 +149,7 @@ impl Rows for Data {
 
     fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<(), Self::Error> {
         while let Some(oldest) = self.idempotency.first_entry()
-            && newest.evicts(&oldest.get().1)
+            && evicts(&newest, &oldest.get().1)
         {
             self.index_by_key.remove(&oldest.remove().0);
         }

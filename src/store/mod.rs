@@ -10,6 +10,7 @@
 //! - `sqlite`, `redb`, `memory`: the three backends.
 //! - `live`: serves during a live migration, and switches to the SQLite copy.
 //! - `apply`: what each request does to the rows.
+//! - `eviction`: how long the record of an idempotent write is kept.
 //! - `query`, `pagination`: reads, and the limits on their size.
 //! - `running_checksum`: updates the row checksum in each transaction.
 //! - `digest`, `full_scan`: read all rows, for a digest or a scrub.
@@ -36,6 +37,7 @@
 //!   checksum, snapshots, digests and compactions fail.
 
 pub(crate) mod disk_reserve;
+pub(crate) mod eviction;
 
 mod apply;
 mod backend;

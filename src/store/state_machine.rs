@@ -19,9 +19,9 @@ use crate::migration::live::LiveSource;
 use crate::model::checksum::Coverage;
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
-use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
 use crate::redb::check::CommitChoice;
+use crate::store::eviction::Recollection;
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.

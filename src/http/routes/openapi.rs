@@ -20,9 +20,9 @@ use crate::http::messages::build_response;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::limits::MAX_LAG_MS;
 use crate::http::middleware::version_prefix;
-use crate::model::idempotency;
 use crate::model::limits::MAX_IDEMPOTENCY_KEY_BYTES;
 use crate::protocol::api::responses::Failure;
+use crate::store::eviction;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -127,7 +127,7 @@ impl IntoParams for IdempotencyKeyHeader {
              with or without quotes, of at most {} bytes. The cluster remembers the last {} such \
              requests.",
             MAX_IDEMPOTENCY_KEY_BYTES,
-            idempotency::MAX_RECORDS,
+            eviction::MAX_RECORDS,
         );
         let header = ParameterBuilder::new()
             .name("Idempotency-Key")

@@ -1,7 +1,7 @@
 //! Keeps an idempotent write out of the log if the cluster may have forgotten an earlier attempt of it.
 //!
 //! The state machine recognizes a repeated write by its idempotency record, but keeps only the latest
-//! records (`model::idempotency`). So a write comes with an index, `after`, that was committed before
+//! records (`store::eviction`). So a write comes with an index, `after`, that was committed before
 //! its first attempt was sent. Any attempt that was applied has a later index. The write may enter the
 //! log if all records after that index will still exist when it is applied. Otherwise the write is
 //! answered from its own record if that exists, and else refused.
@@ -13,10 +13,10 @@ use tokio::time::timeout;
 
 use super::Router;
 use crate::model::entry::{Idempotent, Request};
-use crate::model::idempotency::{self, Recollection};
 use crate::os::blocking_pool::READS;
 use crate::protocol::write_result::WriteResult;
 use crate::raft::timing::REQUEST_TIME;
+use crate::store::eviction::{self, Recollection};
 use crate::store::without_row_check;
 
 impl Router {
@@ -28,7 +28,7 @@ impl Router {
     ) -> Option<WriteResult> {
         match (request, after) {
             (Request::Idempotent(write), Some(after))
-                if !idempotency::outlasts(self.entries_ahead_of_write(after)) =>
+                if !eviction::outlasts(self.entries_ahead_of_write(after)) =>
             {
                 Box::pin(self.consult_records(write, after)).await
             }
@@ -43,7 +43,7 @@ impl Router {
     /// How many entries after `index` may precede a write that is proposed now.
     fn entries_ahead_of_write(&self, index: u64) -> u64 {
         let appended = self.last_log_index().saturating_sub(index);
-        appended.saturating_add(idempotency::concurrent_writes())
+        appended.saturating_add(eviction::concurrent_writes())
     }
 
     /// Looks `write` up in the idempotency records. Returns its recorded result or a refusal, or `None`

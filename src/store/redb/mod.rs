@@ -58,13 +58,13 @@ use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
 use crate::model::entry::{Entry, Payload};
 use crate::model::expiry::Expiries;
-use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::{self, LogId};
 use crate::os::blocking_pool::assert_may_wait;
 use crate::redb::locked_file::LockedFile;
 use crate::redb::open::{Opened, commit_empty, contained, missing_table};
 use crate::redb::{expiry, open, tables};
 use crate::rows::metadata::Metadata;
+use crate::store::eviction::Recollection;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);

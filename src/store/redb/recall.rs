@@ -6,8 +6,8 @@ use redb::{ReadTransaction, ReadableTable as _, TableError};
 
 use super::write::{corrupt, decode, index_and_record};
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, META};
-use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata;
+use crate::store::eviction::Recollection;
 
 pub(super) fn recall(
     read: &ReadTransaction,

@@ -11,6 +11,7 @@ use crate::model::raft_metadata::RecordError;
 use crate::redb::expiry;
 use crate::store::apply::{self, Effect};
 use crate::store::compaction::ChangedRecords;
+use crate::store::eviction::evicts;
 use crate::store::running_checksum::{self, StoredRows};
 
 /// Applies entries and sets metadata records, in the transaction `write`.
@@ -146,7 +147,7 @@ impl apply::Rows for RedbRows<'_> {
         let mut sum = RowSum::default();
         loop {
             let oldest = index_and_record(tables.records.first()?)?;
-            if !oldest.is_some_and(|(_, oldest)| newest.evicts(&oldest)) {
+            if !oldest.is_some_and(|(_, oldest)| evicts(&newest, &oldest)) {
                 return Ok(sum);
             }
             if let Some((index, row)) = tables.records.pop_first()? {

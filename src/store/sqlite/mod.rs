@@ -79,7 +79,6 @@ use crate::config::values::Backend;
 use crate::fs::{durable, names};
 use crate::model::entry::Entry;
 use crate::model::expiry::Expiries;
-use crate::model::idempotency::Recollection;
 use crate::model::raft_metadata::LogId;
 use crate::os::blocking_pool::{assert_may_wait, in_background};
 use crate::os::exit::Exit;
@@ -88,6 +87,7 @@ use crate::os::threads;
 use crate::rows::metadata::Metadata;
 use crate::sqlite::vfs::checked_pages;
 use crate::sqlite::{self, Access};
+use crate::store::eviction::Recollection;
 use crate::telemetry::storage_failure::{self, Operation};
 use crate::telemetry::{self, Chain};
 

@@ -6,10 +6,11 @@ use std::ops::Bound;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql};
 
-use crate::model::idempotency::{IdempotencyRecord, Recollection};
+use crate::model::idempotency::IdempotencyRecord;
 use crate::model::raft_metadata::{self, LogId};
 use crate::sqlite;
 use crate::sqlite::expiry::ExpiryTable;
+use crate::store::eviction::Recollection;
 use crate::store::pagination::{self, Collector};
 use crate::store::{PairPage, Query, QueryResult, Range};
 

@@ -11,6 +11,7 @@ use crate::model::raft_metadata::RecordError;
 use crate::sqlite::expiry::ExpiryTable;
 use crate::sqlite::{self, replaced_pair};
 use crate::store::apply::Rows;
+use crate::store::eviction::evicts;
 use crate::store::running_checksum::StoredRows;
 
 /// The rows of an open transaction.
@@ -131,7 +132,7 @@ impl Rows for Statements<'_> {
         let mut last = None;
         while let Some(row) = rows.next()?
             && let (index, record) = index_and_record(row)?
-            && newest.evicts(&record)
+            && evicts(&newest, &record)
         {
             let key = row.get_ref(2)?.as_str()?;
             sum += RowSum::idempotent(index, key, row.get_ref(1)?.as_blob()?);

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use super::{Backend, Fixture, entry, file, once, open, scrub, set};
 use crate::model::checksum::CHECKSUM;
 use crate::model::entry::{Entry, Plain, Request, Transaction};
-use crate::model::idempotency::MAX_RECORDS;
+use crate::store::eviction::MAX_RECORDS;
 use crate::store::{StorageError, verify_snapshot};
 
 fn with_ttl(index: u64, key: &str) -> Entry {

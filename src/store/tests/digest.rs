@@ -56,7 +56,7 @@ fn a_digest_computed_while_entries_are_applied_is_of_one_moment() {
                 let mut pairs: Vec<_> = keys.iter().map(|key| (&**key, &*value)).collect();
                 pairs.extend((index > 1).then_some(("z", "")));
                 assert_eq!(found.pairs, digest_of(pairs), "{:?}", fixture.backend);
-                let remembered = (index / 2).min(crate::model::idempotency::MAX_RECORDS);
+                let remembered = (index / 2).min(crate::store::eviction::MAX_RECORDS);
                 assert_eq!(found.idempotency.rows, remembered);
             }
             stop.store(true, Ordering::Relaxed);

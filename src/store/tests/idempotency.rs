@@ -3,7 +3,7 @@
 
 use super::{Fixture, at, digest, once, set};
 use crate::model::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, Plain};
-use crate::model::idempotency::{MAX_BYTES, MAX_RECORDS};
+use crate::store::eviction::{MAX_BYTES, MAX_RECORDS};
 
 fn put(key: &str, value: &str) -> Plain {
     Plain::Set {

@@ -11,7 +11,7 @@ use crate::model::entry::{
     UnmetCondition,
 };
 use crate::model::expiry::Expiries;
-use crate::model::idempotency::{MAX_BYTES, MAX_RECORDS};
+use crate::store::eviction::{MAX_BYTES, MAX_RECORDS};
 use crate::store::{Query, Range, StateMachine};
 
 type Pairs = BTreeMap<String, String>;
