@@ -48,7 +48,7 @@ fuzz target="" seconds="60":
 
 # Changes of the code that copies, verifies and decides which no test notices; needs cargo-mutants, and hours
 mutants *arguments:
-    cargo mutants --file 'src/fs/**' --file 'src/migration/**' --file 'src/{rows,sqlite,redb,datafile}/**' {{arguments}}
+    cargo mutants --workspace --test-workspace true --file 'crates/base/src/fs/**' --file 'crates/migration/src/**' {{arguments}}
 
 # The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":

@@ -4,6 +4,6 @@ const globals = require("globals");
 
 module.exports = [
   js.configs.recommended,
-  { files: ["src/**"], languageOptions: { globals: globals.browser } },
-  { ignores: ["src/**"], languageOptions: { globals: globals.node } },
+  { files: ["crates/**"], languageOptions: { globals: globals.browser } },
+  { ignores: ["crates/**"], languageOptions: { globals: globals.node } },
 ];

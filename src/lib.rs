@@ -43,47 +43,27 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! With `default-features = false`, your program compiles only the migration, and not the node.
+//!
 //! Your program may have SQLite databases of its own. Aspen hooks into SQLite, but the hooks act
 //! only on the connections that Aspen opens. Cargo links one SQLite into a program, so use the same
 //! version of `rusqlite` as Aspen (`cargo tree -i rusqlite`).
 
-// clippy.toml gives the reasons and the exceptions.
-#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-
 #[doc(inline)]
-pub use self::{
+pub use aspen_base::{
     config::values::{Backend, BackupKind, Verify},
     fs::lock::{LockError, LockedDir},
     fs::names::DataDir,
-    migration::history::Record,
-    migration::progress::{Control, MigrationEvent, NoObserver, Observer, Phase, Unit},
-    migration::{
-        MigrationError, MigrationOptions, Prepared, StorageLocation, prepare, prepare_keeping,
-    },
     os::exit::Exit,
 };
+#[doc(inline)]
+pub use aspen_migration::migration::{
+    MigrationError, MigrationOptions, Prepared, StorageLocation,
+    history::Record,
+    prepare, prepare_keeping,
+    progress::{Control, MigrationEvent, NoObserver, Observer, Phase, Unit},
+};
 
+#[cfg(feature = "programs")]
 #[doc(hidden)]
 pub mod internal;
-
-// docs/internals/design.md has the map of these modules, and the order in which they may import each other.
-mod config;
-mod ctl;
-mod datafile;
-mod fs;
-mod http;
-mod input;
-mod migration;
-mod model;
-mod net;
-mod os;
-mod protocol;
-mod raft;
-mod raft_log;
-mod recovery;
-mod redb;
-mod rows;
-mod service;
-mod sqlite;
-mod store;
-mod telemetry;

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
 
-const CATALOG: &str = "systemd/aspen.catalog";
+const CATALOG: &str = "../../systemd/aspen.catalog";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={CATALOG}");

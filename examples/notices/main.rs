@@ -25,7 +25,14 @@ mod standard_library;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Aspen's own licence covers these.
-const OWN_CRATES: [&str; 2] = [env!("CARGO_PKG_NAME"), "aspen-client"];
+const OWN_CRATES: [&str; 6] = [
+    "aspen",
+    "aspen-base",
+    "aspen-client",
+    "aspen-ctl",
+    "aspen-migration",
+    "aspen-node",
+];
 
 const APACHE: &str = "Apache-2.0";
 /// A phrase that occurs only in the text of the Apache License.

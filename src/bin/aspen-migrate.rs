@@ -1,5 +1,5 @@
 //! `aspen-migrate`: converts a state machine between redb and SQLite, offline.
-//! Its command line and its work are in `src/migration/cli/mod.rs`.
+//! Its command line and its work are in `crates/migration/src/migration/cli/mod.rs`.
 
 use std::process::ExitCode;
 

@@ -31,6 +31,25 @@ pub use needs::{all_tests_required, faketime_library, find, has, has_next_releas
 use paths::migrate_program;
 pub use programs::*;
 
+/// Runs `work` as a user without privileges, in a thread of its own; `None`
+/// where this process may not change users. Root passes every check of permissions.
+pub fn unprivileged<T: Send>(user: u32, work: impl FnOnce() -> T + Send) -> Option<T> {
+    if !nix::unistd::Uid::effective().is_root() {
+        eprintln!("not tested: needs root to become another user");
+        return None;
+    }
+    std::thread::scope(|threads| {
+        let thread = threads.spawn(|| {
+            // SAFETY: the bare system call changes the ids of this thread alone, where the
+            // wrapper of libc would change them for all tests; it touches no memory.
+            let changed = unsafe { nix::libc::syscall(nix::libc::SYS_setresuid, user, user, user) };
+            assert_eq!(changed, 0);
+            work()
+        });
+        Some(thread.join().unwrap())
+    })
+}
+
 /// The exit code of `timeout` when the program ran too long.
 const HUNG: i32 = 124;
 /// Seconds after which a program counts as hung, even on the slowest disk.

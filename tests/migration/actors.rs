@@ -231,7 +231,7 @@ impl<'a> Testbed<'a> {
     }
 
     /// Exhausts the quota until the undo or a timeout. The timeout is needed because a migration
-    /// waits for space when it writes to a memory-mapped file (`src/os/system_resources/sigbus.rs`).
+    /// waits for space when it writes to a memory-mapped file (`crates/base/src/os/system_resources/sigbus.rs`).
     fn fill(&self) -> Undo {
         const LONG_ENOUGH: Duration = Duration::from_secs(2);
         let (quota, (undo, undone)) = (self.disk.quota(), channel::<()>());

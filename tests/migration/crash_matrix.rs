@@ -1,7 +1,7 @@
 //! Kills a start at every durable operation, and again during its recovery. The next undisturbed
 //! start must give the same result as a start that was never killed.
 //!
-//! Debug builds count their durable operations (`src/fs/durable.rs`) and can crash right before any
+//! Debug builds count their durable operations (`crates/base/src/fs/durable.rs`) and can crash right before any
 //! of them. Writes of SQLite and redb to unpublished files are not counted; `interruptions.rs`
 //! covers those with kills at random times.
 //!

@@ -1,5 +1,5 @@
 //! Aspen writes the pages of a copy's pairs itself. Other programs accept them, and a defect in them stops
-//! the migration. The unit tests of `src/datafile/writer` have more kinds of defects.
+//! the migration. The unit tests of `crates/migration/src/datafile/writer` have more kinds of defects.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;

@@ -25,7 +25,7 @@ use common::{Run, ctl, listing, migrate, some};
 const USER: u32 = 65_534;
 
 /// Where the names in a data directory are defined.
-const DEFINED: &str = include_str!("../../src/fs/names.rs");
+const DEFINED: &str = include_str!("../../crates/base/src/fs/names.rs");
 
 /// Every name that a program opens or creates in a data directory, in groups that are tested
 /// together. Each name is a group of its own. The last group has all temporary files.

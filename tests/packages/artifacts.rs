@@ -12,8 +12,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const NEXT_VERSION: &str = "99.0.0";
 /// What a package is made from.
 const SOURCES: [&str; 12] = [
-    "build.rs",
     "clients",
+    "crates",
     "src",
     "Cargo.toml",
     "Cargo.lock",

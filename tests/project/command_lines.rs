@@ -24,7 +24,7 @@ fn every_path_is_checked_for_invisible_characters() {
         unchecked(&aspen::internal::ctl::CtlArguments::command()),
         [""; 0]
     );
-    // That of the configuration is checked with all that is in it (src/config/tests/as_typed.rs).
+    // That of the configuration is checked with all that is in it (crates/base/src/config/tests/as_typed.rs).
     let node = aspen::internal::service::NodeArguments::command();
     assert_eq!(unchecked(&node), ["aspen-node config"]);
 }

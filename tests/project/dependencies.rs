@@ -90,6 +90,20 @@ fn a_crate_has_two_versions_only_if_deny_toml_lists_the_exception() {
     assert!(unused.is_empty(), "there once only: {unused:?}");
 }
 
+#[test]
+fn a_program_that_only_embeds_the_migration_compiles_no_server() {
+    let cargo = std::env::var_os("CARGO").expect("cargo runs this");
+    let arguments =
+        "tree --locked --offline -p aspen --no-default-features -e normal --prefix none";
+    let output = Command::new(cargo).args(arguments.split(' ')).output();
+    let tree = String::from_utf8(output.unwrap().stdout).unwrap();
+    let names = BTreeSet::from_iter(tree.lines().filter_map(|line| line.split(' ').next()));
+    assert!(names.contains("aspen-migration"), "{tree}");
+    for name in ["openraft", "axum", "hyper", "aspen-node", "aspen-ctl"] {
+        assert!(!names.contains(name), "{name}");
+    }
+}
+
 /// A dependency that needs a newer compiler would fail only for users of the promised one.
 #[test]
 fn the_minimum_rust_version_is_new_enough_for_every_crate() {

@@ -248,7 +248,14 @@ fn pages_and_quoted_headings_are_found_in_source_text() {
 
 #[test]
 fn every_page_and_heading_that_a_message_alert_or_comment_names_exists() {
-    let dirs = ["src", "packaging", "systemd", "clients", "examples"];
+    let dirs = [
+        "src",
+        "crates",
+        "packaging",
+        "systemd",
+        "clients",
+        "examples",
+    ];
     let mut missing = Vec::new();
     for file in dirs.iter().flat_map(|dir| files_below(&root().join(dir))) {
         // Binary files, such as Python's caches, name no pages.
@@ -437,6 +444,7 @@ fn every_documented_event_exists() {
 fn every_file_that_is_named_is_in_the_tree_or_in_the_data_directory() {
     let in_tree = [
         "src/",
+        "crates/",
         "tests/",
         "docs/",
         "benches/",
@@ -445,7 +453,7 @@ fn every_file_that_is_named_is_in_the_tree_or_in_the_data_directory() {
         "packaging/",
         ".ci/",
     ];
-    let layout = include_str!("../../src/fs/names.rs");
+    let layout = include_str!("../../crates/base/src/fs/names.rs");
     for (path, text) in pages() {
         // The source map may be a block, not words between backticks.
         let first = text.lines().filter_map(|line| line.split(' ').next());

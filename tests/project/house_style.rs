@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+/// The folders in `crates`.
+pub(crate) const CRATES: [&str; 4] = ["base", "migration", "node", "ctl"];
+
 /// Calls that sync, change or open files, and that `clippy.toml` does not list.
 const CHANGES_FILES: [&str; 8] = [
     ".sync_all(",
@@ -24,21 +27,21 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The module right below the crate's root that it belongs to: `bin` for the
+    /// The module right below its crate's root that it belongs to: `bin` for the
     /// programs, `lib` for the root itself.
     fn module(&self) -> String {
-        let path = self.path.strip_prefix("src").unwrap();
-        let first = path.components().next().unwrap().as_os_str();
-        let first = first.to_str().unwrap();
-        first.strip_suffix(".rs").unwrap_or(first).to_owned()
+        let mut parts = self.path.iter().skip_while(|part| *part != "src");
+        let first = parts.nth(1).unwrap_or_default().to_str().unwrap();
+        first.trim_suffix(".rs").to_owned()
     }
 }
 
-/// Every Rust file below `src`.
+/// Every Rust file of the programs and their crates.
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
     let mut left = vec![root.join("src")];
+    left.extend(CRATES.map(|name| root.join("crates").join(name).join("src")));
     while let Some(dir) = left.pop() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -82,7 +85,7 @@ pub(crate) fn assert_none(found: &[String], what: &str) {
     assert!(found.is_empty(), "{what}:\n  {}", found.join("\n  "));
 }
 
-/// Which modules may use which library.
+/// The manifests say which crate may use a library. This says which of its modules may.
 #[test]
 fn libraries_are_used_only_by_their_modules() {
     let only = [
@@ -127,7 +130,9 @@ fn the_migration_plan_does_no_input_or_output() {
         "rules/torn_commits",
     ];
     for name in pure {
-        let text = std::fs::read_to_string(format!("src/migration/detect/{name}.rs")).unwrap();
+        let text =
+            std::fs::read_to_string(format!("crates/migration/src/migration/detect/{name}.rs"))
+                .unwrap();
         let code = code(&text);
         for part in [
             "std::fs", "std::io", "durable", "Source::", "tracing", "unsafe", "static",
@@ -148,7 +153,7 @@ fn the_plans_of_aspenctl_do_no_input_or_output() {
         .map(String::as_str)
         .chain(["join/decision", "plan/figures"])
     {
-        let text = std::fs::read_to_string(format!("src/ctl/host/{name}.rs")).unwrap();
+        let text = std::fs::read_to_string(format!("crates/ctl/src/host/{name}.rs")).unwrap();
         for part in [
             "std::fs",
             "durable",
@@ -175,7 +180,7 @@ fn one_module_changes_files() {
             }
         }
     }
-    assert_none(&wrong, "only src/fs may");
+    assert_none(&wrong, "only the module fs may");
 }
 
 /// The standard library's `spawn` panics if no thread can be created, and the code that waits for
@@ -188,7 +193,7 @@ fn one_module_starts_threads() {
         let found = ways.iter().filter(|way| source.code.contains(**way));
         wrong.extend(found.map(|way| format!("{}: {way}", source.path.display())));
     }
-    assert_none(&wrong, "only src/os/threads.rs may");
+    assert_none(&wrong, "only os::threads may");
 }
 
 #[test]
@@ -225,7 +230,10 @@ fn one_function_reports_every_storage_failure() {
     let mut emitters = code_of_src();
     emitters.retain(|source| source.code.contains("STORAGE_FAILED"));
     let paths: Vec<_> = emitters.iter().map(|source| &source.path).collect();
-    assert_eq!(paths, [Path::new("src/telemetry/storage_failure.rs")]);
+    assert_eq!(
+        paths,
+        [Path::new("crates/base/src/telemetry/storage_failure.rs")]
+    );
 }
 
 /// What stands between the parentheses of every call of one of these macros.

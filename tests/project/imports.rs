@@ -1,20 +1,22 @@
-//! How the files of `src` depend on each other: in one direction. The order of the modules is the
-//! source map in `docs/internals/design.md`; this file reads it there, so that map and code cannot disagree.
+//! How the files within a crate depend on each other: in one direction. The compiler holds that only
+//! between crates. The order of the modules is the source map in `docs/internals/design.md`; this file
+//! reads it there, so that map and code cannot disagree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use super::house_style::assert_none;
+use super::house_style::{CRATES, assert_none};
 
 /// The name of a module, part by part.
 type Module = Vec<String>;
 
-/// What each file of `src` imports, without what only tests compile.
-fn imports() -> BTreeMap<Module, Vec<String>> {
-    let (mut found, mut left) = (BTreeMap::new(), vec![PathBuf::from("src")]);
+/// What each file of a crate imports, without what only tests compile.
+fn imports(of: &str) -> BTreeMap<Module, Vec<String>> {
+    let mut found = BTreeMap::new();
+    let mut left = vec![PathBuf::from(format!("crates/{of}/src"))];
     while let Some(path) = left.pop() {
         let name = path.file_stem().unwrap().to_str().unwrap();
-        if ["bin", "tests"].contains(&name) {
+        if name == "tests" {
             continue;
         }
         if path.is_dir() {
@@ -29,7 +31,7 @@ fn imports() -> BTreeMap<Module, Vec<String>> {
             let path = path.with_extension("");
             let parts = path
                 .iter()
-                .skip(1)
+                .skip(3)
                 .map(|part| part.to_str().unwrap().to_owned());
             let module = parts
                 .filter(|part| part != "mod" && part != "lib")
@@ -129,7 +131,11 @@ fn owner_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) 
 /// count.
 #[test]
 fn no_files_import_each_other_in_a_cycle() {
-    let all = imports();
+    CRATES.into_iter().for_each(assert_no_cycle);
+}
+
+fn assert_no_cycle(name: &str) {
+    let all = imports(name);
     let mut imports = BTreeMap::<Module, BTreeSet<Module>>::new();
     for (module, paths) in &all {
         let owners = paths.iter().filter_map(|path| owner_of(path, module, &all));
@@ -138,7 +144,7 @@ fn no_files_import_each_other_in_a_cycle() {
         imports.insert(module.clone(), others.collect());
     }
     assert!(
-        imports.values().any(|others| others.len() > 5),
+        imports.values().any(|others| others.len() > 3),
         "{imports:?}"
     );
     // Repeatedly remove the files that import no remaining file: they are in no cycle.
@@ -155,45 +161,38 @@ fn no_files_import_each_other_in_a_cycle() {
     );
 }
 
-/// The modules in the order of the source map.
-fn order() -> Vec<String> {
+/// The modules of a crate, in the order of the source map.
+fn order(of: &str) -> Vec<String> {
     let text = std::fs::read_to_string("docs/internals/design.md").unwrap();
-    let name = |row: &str| {
-        Some(
-            row.strip_prefix("| `src/")?
-                .split_once('`')?
-                .0
-                .replace(".rs", ""),
-        )
-    };
-    let names = text.lines().filter_map(name);
-    names.filter(|name| !name.contains('/')).collect()
+    let start = format!("| `crates/{of}/src/");
+    let name = |row: &str| Some(row.strip_prefix(&start)?.split_once('`')?.0.to_owned());
+    text.lines().filter_map(name).collect()
 }
 
 #[test]
-fn every_module_is_in_the_source_map() {
-    let (order, lib) = (order(), std::fs::read_to_string("src/lib.rs").unwrap());
-    let mut declared: Vec<_> = lib
-        .lines()
-        .filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod "))
-        .map(|name| name.trim_end_matches(';'))
-        .collect();
-    declared.push("bin");
-    let mut listed: Vec<_> = order.iter().map(String::as_str).collect();
-    listed.sort_unstable();
-    declared.sort_unstable();
-    assert_eq!(listed, declared);
+fn every_folder_of_a_crate_is_in_the_source_map() {
+    for name in CRATES {
+        let entries = std::fs::read_dir(format!("crates/{name}/src")).unwrap();
+        let folders: BTreeSet<_> = entries
+            .map(Result::unwrap)
+            .filter(|entry| entry.path().is_dir())
+            .map(|entry| entry.file_name().into_string().unwrap())
+            .collect();
+        assert_eq!(BTreeSet::from_iter(order(name)), folders);
+    }
 }
 
 #[test]
 fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
-    let (order, all) = (order(), imports());
-    let place = |module: &[String]| order.iter().position(|name| *name == module[0]);
     let mut wrong = Vec::new();
-    for (module, paths) in all.iter().filter(|(module, _)| !module.is_empty()) {
-        for other in paths.iter().filter_map(|it| module_of(it, module, &all)) {
-            if place(&other) > place(module) {
-                wrong.push(format!("{module:?} imports {other:?}"));
+    for name in CRATES {
+        let (order, all) = (order(name), imports(name));
+        let place = |module: &[String]| order.iter().position(|it| Some(it) == module.first());
+        for (module, paths) in all.iter().filter(|(module, _)| place(module).is_some()) {
+            for other in paths.iter().filter_map(|it| module_of(it, module, &all)) {
+                if place(&other) > place(module) {
+                    wrong.push(format!("{name}: {module:?} imports {other:?}"));
+                }
             }
         }
     }

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use super::connection::refusal_kind::RefusalKind;
 use super::host::refusal::{self, Refusal};
-use crate::config::ConfigError;
-use crate::config::rewrite::RewriteFailure;
-use crate::fs::durable::DurableError;
-use crate::fs::lock::LockError;
-use crate::migration::MigrationError;
-use crate::net::certificate::TlsError;
-use crate::os::exit::Exit;
-use crate::recovery::new_cluster::NewClusterError;
-use crate::recovery::repair_log::RebuildError;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::OpenError;
+use aspen_base::config::ConfigError;
+use aspen_base::config::rewrite::RewriteFailure;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::fs::lock::LockError;
+use aspen_base::net::certificate::TlsError;
+use aspen_base::os::exit::Exit;
+use aspen_migration::migration::MigrationError;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::sqlite::OpenError;
+use aspen_node::recovery::new_cluster::NewClusterError;
+use aspen_node::recovery::repair_log::RebuildError;
 
 /// `EX_UNAVAILABLE`: no node can be asked, or the state of the cluster does not allow the command.
 /// Only `aspenctl` ends with this code.

@@ -258,7 +258,7 @@ mod tests {
     use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
-    use crate::ctl::{CtlArguments, require_no_connection_for_local_work};
+    use crate::{CtlArguments, require_no_connection_for_local_work};
 
     fn help_of(words: &[&str]) -> String {
         let words = [&["aspenctl"], words, &["--help"]].concat();

@@ -6,6 +6,13 @@
 //! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
 //! prints one for each key). Progress and errors go to standard error. So does the result, if
 //! standard output carries a backup or an export.
+//!
+//! It depends on the node's crate, because it foretells a start by running the node's own checks, and
+//! recovers data with the node's own code. This crate promises nothing to other programs.
+
+// clippy.toml gives the reasons and the exceptions.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+#![allow(missing_docs)] // most public items are public only for the other crates
 
 mod commands;
 mod connection;
@@ -36,13 +43,13 @@ use self::host::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
 pub use self::host::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
 use self::host::{join, renew, repair, rollback, rotate, service_helper, upgrade};
-use crate::input::address::of_peer as parse_address;
-use crate::input::path::visible_path;
-use crate::input::{quantity, standard_stream};
-use crate::model::limits::InvalidWrite;
-pub use crate::os::process_tree::keeper::run_if_keeper;
-use crate::os::system_resources;
-use crate::telemetry;
+use aspen_base::input::address::of_peer as parse_address;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::{quantity, standard_stream};
+use aspen_base::model::limits::InvalidWrite;
+pub use aspen_base::os::process_tree::keeper::run_if_keeper;
+use aspen_base::os::system_resources;
+use aspen_base::telemetry;
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///

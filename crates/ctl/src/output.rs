@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::error::CtlError;
-use crate::telemetry::{visible_json, visible_lines};
+use aspen_base::telemetry::{visible_json, visible_lines};
 
 /// The longest line that a terminal passes on.
 const MAX_ANSWER_BYTES: u64 = 4096;

@@ -2,7 +2,7 @@
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::migration::progress::{MigrationEvent, Observer, Phase};
+use aspen_migration::migration::progress::{MigrationEvent, Observer, Phase};
 
 const BYTES_TEMPLATE: &str = "{bar:40} {bytes} of {total_bytes}, {eta} left";
 const STEPS_TEMPLATE: &str = "{msg:7} {bar:40} {percent} %, {eta} left";

@@ -1,6 +1,6 @@
 //! A start compares each copy with its source before it publishes the copy. If the copy of a state
 //! machine or of the Raft log has changed, the start fails and leaves all files unchanged. The
-//! tests of `src/datafile/writer` show exactly what is compared.
+//! tests of `crates/migration/src/datafile/writer` show exactly what is compared.
 
 use std::path::Path;
 

@@ -14,9 +14,9 @@ pub enum Cause {
         code: String,
         message: String,
         /// Tells cases of one code apart.
-        detail: Option<String>,
+        detail: Option<Box<str>>,
         /// The key whose condition has failed.
-        key: Option<String>,
+        key: Option<Box<str>>,
     },
     Protocol {
         endpoint: String,

@@ -402,7 +402,7 @@ fn read_body(
 #[serde(default)]
 struct Failure {
     error: Reason,
-    key: Option<String>,
+    key: Option<Box<str>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -410,7 +410,7 @@ struct Failure {
 struct Reason {
     code: String,
     message: String,
-    detail: Option<String>,
+    detail: Option<Box<str>>,
 }
 
 /// Returns a successful response; converts any other into an error.
@@ -435,7 +435,7 @@ pub fn require_success(
         status: status.as_u16(),
         code,
         message: quoted(&body.error.message),
-        detail: body.error.detail.as_deref().map(quoted),
+        detail: body.error.detail,
         key: body.key,
     });
     if status.is_server_error() && !did_nothing {

@@ -16,24 +16,24 @@ use crate::fs::durable::{self, DurableError, system_files};
 use crate::fs::names;
 
 /// The packages create it. Without it, nothing is recorded.
-pub(crate) const ORIGINS_DIR: &str = "/var/backups/aspen-origins";
+pub const ORIGINS_DIR: &str = "/var/backups/aspen-origins";
 /// Enough for tens of thousands of backups in one directory.
 const MAX_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BackupOrigin {
-    pub(crate) backup: PathBuf,
-    pub(crate) data_dir: PathBuf,
+pub struct BackupOrigin {
+    pub backup: PathBuf,
+    pub data_dir: PathBuf,
     /// The node's service, without `.service`.
-    pub(crate) unit: Option<String>,
-    pub(crate) cluster_id: Option<String>,
-    pub(crate) last_applied: Option<u64>,
-    pub(crate) has_other_members: bool,
+    pub unit: Option<String>,
+    pub cluster_id: Option<String>,
+    pub last_applied: Option<u64>,
+    pub has_other_members: bool,
 }
 
 impl BackupOrigin {
     /// The records in `dir`. A file that cannot be read counts as empty.
-    pub(crate) fn read_all(dir: &Path) -> Vec<Self> {
+    pub fn read_all(dir: &Path) -> Vec<Self> {
         let mut files = durable::list(dir).unwrap_or_default();
         files.retain(|name| name.as_encoded_bytes().ends_with(b".json"));
         files
@@ -44,7 +44,7 @@ impl BackupOrigin {
 
     /// Adds this record to `dir`, and forgets those of its neighbours that were removed. Each directory of
     /// backups has a file of its own, so the backups of two nodes can run at once.
-    pub(crate) fn record(self, dir: &Path) -> Result<(), DurableError> {
+    pub fn record(self, dir: &Path) -> Result<(), DurableError> {
         let place = durable::parent(&self.backup).to_string_lossy();
         let file = dir.join(place.trim_matches('/').replace('/', "-") + ".json");
         let mut records = read(&file);
@@ -58,7 +58,7 @@ impl BackupOrigin {
     }
 
     /// The records whose backups are still there, by the time in their names.
-    pub(crate) fn newest_first(mut records: Vec<Self>) -> Vec<Self> {
+    pub fn newest_first(mut records: Vec<Self>) -> Vec<Self> {
         records.retain(|record| !record.is_removed());
         records.sort_by_cached_key(|record| {
             let name = record

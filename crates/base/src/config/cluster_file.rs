@@ -35,34 +35,34 @@ const KEYS: [&str; 12] = [
 
 /// The content of a cluster file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterFile {
-    pub(crate) secret: Secret,
-    pub(crate) admin_token: Option<Secret>,
+pub struct ClusterFile {
+    pub secret: Secret,
+    pub admin_token: Option<Secret>,
     /// Without it, keys need no token.
-    pub(crate) token: Option<Secret>,
+    pub token: Option<Secret>,
     /// Without it, the API has no TLS.
-    pub(crate) ca: Option<ApiAuthority>,
+    pub ca: Option<ApiAuthority>,
     /// Further host names and IP addresses for the certificate of every member.
-    pub(crate) names: Vec<String>,
+    pub names: Vec<String>,
     /// The new tokens, while they are rotated.
-    pub(crate) second_token: Option<Secret>,
-    pub(crate) second_admin_token: Option<Secret>,
+    pub second_token: Option<Secret>,
+    pub second_admin_token: Option<Secret>,
     /// Set if the file describes a cluster that has run.
-    pub(crate) cluster_id: Option<String>,
+    pub cluster_id: Option<String>,
     /// Fingerprints of the values that the file was written with, and of those that they have replaced.
-    pub(crate) history: BTreeSet<String>,
+    pub history: BTreeSet<String>,
     /// Only in a file that was exported from a running cluster: the fingerprints of the names and addresses
     /// at that time.
-    pub(crate) history_head: BTreeSet<String>,
+    pub history_head: BTreeSet<String>,
     /// Never empty.
-    pub(crate) members: BTreeMap<u64, MemberLine>,
+    pub members: BTreeMap<u64, MemberLine>,
 }
 
 /// The CA of the API, in DER.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ApiAuthority {
-    pub(crate) certificate: Vec<u8>,
-    pub(crate) key: Vec<u8>,
+pub struct ApiAuthority {
+    pub certificate: Vec<u8>,
+    pub key: Vec<u8>,
 }
 
 impl std::fmt::Debug for ApiAuthority {
@@ -73,15 +73,15 @@ impl std::fmt::Debug for ApiAuthority {
 
 /// The addresses of a member, each as `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberLine {
-    pub(crate) peer: String,
+pub struct MemberLine {
+    pub peer: String,
     /// `None` leaves the port to the command: a legacy node keeps its own.
-    pub(crate) http: Option<String>,
+    pub http: Option<String>,
 }
 
 impl ClusterFile {
     /// A file without tokens and TLS.
-    pub(crate) fn new(secret: Secret, members: BTreeMap<u64, MemberLine>) -> Self {
+    pub fn new(secret: Secret, members: BTreeMap<u64, MemberLine>) -> Self {
         Self {
             secret,
             admin_token: None,
@@ -98,7 +98,7 @@ impl ClusterFile {
     }
 
     /// The error says what is wrong, and what was expected.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = without_key_marks(&encoding::decode(bytes).map_err(|error| error.to_string())?);
         let document = Document::parse(text.as_str()).map_err(|error| {
             let start = error.span().map_or(text.len(), |span| span.start);
@@ -149,7 +149,7 @@ impl ClusterFile {
         Ok(file)
     }
 
-    pub(crate) fn require_distinct_addresses(&self) -> Result<(), String> {
+    pub fn require_distinct_addresses(&self) -> Result<(), String> {
         let mut owners = BTreeMap::new();
         for (id, line) in &self.members {
             for address in std::iter::once(&line.peer).chain(&line.http) {
@@ -163,7 +163,7 @@ impl ClusterFile {
         Ok(())
     }
 
-    pub(crate) fn to_text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = "# All that the members of one Aspen cluster share. Whoever has this file controls the cluster.\n".to_owned();
         let mut add = |comment: &str, name: &str, value: Option<&str>| {
             if let Some(value) = value {

@@ -13,12 +13,12 @@ use super::{ConfigError, LoadedConfig};
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
 
-pub(crate) fn path(config_file: &Path) -> PathBuf {
+pub fn path(config_file: &Path) -> PathBuf {
     with_suffix(config_file, ".id")
 }
 
 /// `has_joined` is the value of `cluster.join`.
-pub(crate) fn text(id: u64, has_joined: bool) -> String {
+pub fn text(id: u64, has_joined: bool) -> String {
     // TOML's integers end at `i64::MAX`.
     format!(
         "# Written by aspenctl join. It counts as long as no other setting gives node.id.\n\
@@ -50,7 +50,7 @@ pub(super) fn read(config_file: &Path) -> Result<ConfigSource, ConfigError> {
 impl LoadedConfig {
     /// Whether the ID file holds this node's ID, or is going to: the configuration lists the members, but
     /// does not say which of them this node is.
-    pub(crate) fn uses_id_file(&self) -> bool {
+    pub fn uses_id_file(&self) -> bool {
         match self.given.iter().find(|it| it.path == "node.id") {
             Some(id) => {
                 matches!(id.origin, Origin::File { .. }) && !self.is_config_file(&id.origin)

@@ -17,35 +17,35 @@ use crate::fs::names::with_suffix;
 const MAX_BYTES: u64 = 1 << 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KnownMembers {
-    pub(crate) cluster_id: String,
-    pub(crate) members: BTreeMap<u64, MemberLine>,
+pub struct KnownMembers {
+    pub cluster_id: String,
+    pub members: BTreeMap<u64, MemberLine>,
     /// The members of the node's previous cluster that have not joined this one, as after a restore.
-    pub(crate) left_behind: BTreeMap<u64, MemberLine>,
+    pub left_behind: BTreeMap<u64, MemberLine>,
     /// Whether the node itself is a learner. A restore forgets that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_learner: bool,
+    pub is_learner: bool,
 }
 
 impl KnownMembers {
-    pub(crate) fn path(config_file: &Path) -> PathBuf {
+    pub fn path(config_file: &Path) -> PathBuf {
         with_suffix(config_file, ".members")
     }
 
     /// Empty if the file is missing or corrupt.
-    pub(crate) fn read(config_file: &Path) -> Self {
+    pub fn read(config_file: &Path) -> Self {
         let file = durable::open(&Self::path(config_file)).ok();
         file.and_then(|file| serde_json::from_reader(BufReader::new(file.take(MAX_BYTES))).ok())
             .unwrap_or_default()
     }
 
-    pub(crate) fn lines(&self) -> impl Iterator<Item = &MemberLine> {
+    pub fn lines(&self) -> impl Iterator<Item = &MemberLine> {
         self.members.values().chain(self.left_behind.values())
     }
 
     /// The members that a restore has to bring together. A node that is alone may have been restored
     /// already, or have started on an empty disk.
-    pub(crate) fn last_cluster(&self) -> BTreeMap<u64, MemberLine> {
+    pub fn last_cluster(&self) -> BTreeMap<u64, MemberLine> {
         let mut members = BTreeMap::new();
         if self.members.len() == 1 {
             members.clone_from(&self.left_behind);
@@ -55,7 +55,7 @@ impl KnownMembers {
     }
 
     /// What the node knows once its cluster has these `members`.
-    pub(crate) fn updated(&self, cluster_id: &str, mut members: BTreeMap<u64, MemberLine>) -> Self {
+    pub fn updated(&self, cluster_id: &str, mut members: BTreeMap<u64, MemberLine>) -> Self {
         // After a start, the node does not know a member's API until they have met.
         for line in members.values_mut().filter(|line| line.http.is_none()) {
             line.http = self

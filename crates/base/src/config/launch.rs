@@ -16,27 +16,27 @@ use super::{
 
 /// How a node's program is started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Launch {
+pub struct Launch {
     /// The command line. Words that are no flags of a node are skipped, such as an interpreter's.
-    pub(crate) arguments: Vec<String>,
-    pub(crate) variables: BTreeMap<String, String>,
+    pub arguments: Vec<String>,
+    pub variables: BTreeMap<String, String>,
     /// The working directory.
-    pub(crate) directory: PathBuf,
+    pub directory: PathBuf,
 }
 
 impl Launch {
     /// Whether the command line has a flag of a node.
-    pub(crate) fn has_flags(&self) -> bool {
+    pub fn has_flags(&self) -> bool {
         !self.flag_words().is_empty()
     }
 
     /// The flags of a node on its command line, with their values.
-    pub(crate) fn flag_words(&self) -> Vec<&String> {
+    pub fn flag_words(&self) -> Vec<&String> {
         self.own_words(&parser())
     }
 
     /// Adds the variables that a wrapper in the legacy `unit` has cleared, as the node itself does.
-    pub(crate) fn add_variables_of_drop_in(&mut self, unit: &str) {
+    pub fn add_variables_of_drop_in(&mut self, unit: &str) {
         if !self.variables.contains_key(SERVICE_VARIABLE) {
             for (name, value) in variables_of_drop_in(unit) {
                 self.variables.entry(name).or_insert(value);
@@ -45,7 +45,7 @@ impl Launch {
     }
 
     /// The same with another configuration file, or with none.
-    pub(crate) fn with_config(&self, file: Option<&Path>) -> Self {
+    pub fn with_config(&self, file: Option<&Path>) -> Self {
         let mut arguments = Vec::new();
         let mut words = self.arguments.iter();
         while let Some(word) = words.next() {
@@ -64,7 +64,7 @@ impl Launch {
 
     /// The configuration that this release reads, and its conflicts. `planned` is a file that is not
     /// written yet, and its content. The data directory is absolute.
-    pub(crate) fn load(
+    pub fn load(
         &self,
         planned: Option<(&Path, &str)>,
     ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
@@ -72,8 +72,8 @@ impl Launch {
     }
 
     /// The configuration in `text`, without the credentials of this machine.
-    #[cfg(test)]
-    pub(crate) fn load_alone(&self, file: &Path, text: &str) -> Result<LoadedConfig, ConfigError> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn load_alone(&self, file: &Path, text: &str) -> Result<LoadedConfig, ConfigError> {
         Ok(self.load_with_stores(Some((file, text)), &[])?.0)
     }
 
@@ -127,7 +127,7 @@ impl Launch {
     }
 
     /// `path` as the program finds it, without `.` parts.
-    pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
+    pub fn absolute(&self, path: &Path) -> PathBuf {
         self.directory.join(path).components().collect()
     }
 

@@ -6,13 +6,13 @@ use super::keys::legacy_keys::LegacyKey;
 
 /// What the legacy settings say beyond `Settings`. None of it was compared with the disk.
 #[derive(Debug, Default)]
-pub(crate) struct LegacySettings {
+pub struct LegacySettings {
     /// One for each setting of a path, in any source.
-    pub(crate) files: Vec<NamedFile>,
+    pub files: Vec<NamedFile>,
     /// The name and origin of a list of peers or a ticket, unless that is empty.
-    pub(crate) discovery: Option<String>,
+    pub discovery: Option<String>,
     /// The port of the actor server, unless it is 0.
-    pub(crate) actor_port: Option<u16>,
+    pub actor_port: Option<u16>,
     /// Whether the configuration file is a legacy file.
     pub(super) has_file: bool,
     /// Each with its name as it was given: key, variable or flag.
@@ -25,12 +25,12 @@ pub(crate) struct LegacySettings {
 
 /// A file of the node's data to which a legacy setting gives a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NamedFile {
+pub struct NamedFile {
     /// Its name in a data directory.
-    pub(crate) standard_name: &'static str,
-    pub(crate) path: PathBuf,
+    pub standard_name: &'static str,
+    pub path: PathBuf,
     /// The name and origin of the setting.
-    pub(crate) named_by: String,
+    pub named_by: String,
 }
 
 impl LegacySettings {
@@ -44,7 +44,7 @@ impl LegacySettings {
     }
 
     /// One line that names all legacy settings which do not take effect as they are written.
-    pub(crate) fn notice(&self) -> Option<String> {
+    pub fn notice(&self) -> Option<String> {
         let mut names = Vec::new();
         let mut sentences = Vec::new();
         for (key, name) in &self.ignored {

@@ -21,39 +21,39 @@ use super::unit_credentials::invocation_link;
 use super::unit_file::UnitSettings;
 
 /// Its value is the directory in which the installation has found the node's data, or [`NO_DATA`].
-pub(crate) const VARIABLE: &str = "ASPEN_LEGACY_UNIT";
-pub(crate) const NO_DATA: &str = "new";
+pub const VARIABLE: &str = "ASPEN_LEGACY_UNIT";
+pub const NO_DATA: &str = "new";
 /// Its value is the configuration file of the packaged service.
-pub(crate) const SERVICE_VARIABLE: &str = "ASPENCTL_SERVICE_CONFIG";
+pub const SERVICE_VARIABLE: &str = "ASPENCTL_SERVICE_CONFIG";
 /// The name of the drop-in.
-pub(crate) const DROP_IN: &str = "zz-aspenctl-package.conf";
+pub const DROP_IN: &str = "zz-aspenctl-package.conf";
 /// Exists from before the package replaces a legacy program until the legacy units have their drop-ins.
-pub(crate) const PENDING_FILE: &str = "/etc/aspen-upgrade-pending";
+pub const PENDING_FILE: &str = "/etc/aspen-upgrade-pending";
 
 pub(super) const BACKEND: &str = "cluster.storage_backend";
 pub(super) const LISTEN: &str = "http.listen";
 const DEFAULT_LISTEN: &str = "127.0.0.1:8080";
 
 /// The value of [`VARIABLE`].
-pub(crate) fn value_in(variables: &[(OsString, OsString)]) -> Option<&OsStr> {
+pub fn value_in(variables: &[(OsString, OsString)]) -> Option<&OsStr> {
     let found = variables.iter().find(|(name, _)| name == VARIABLE);
     found.map(|(_, value)| value.as_os_str())
 }
 
 /// The value of [`SERVICE_VARIABLE`].
-pub(crate) fn service_config_in(variables: &[(OsString, OsString)]) -> Option<&Path> {
+pub fn service_config_in(variables: &[(OsString, OsString)]) -> Option<&Path> {
     let found = variables.iter().find(|(name, _)| name == SERVICE_VARIABLE);
     found.map(|(_, value)| Path::new(value))
 }
 
-pub(crate) fn drop_in_of(unit: &str) -> PathBuf {
+pub fn drop_in_of(unit: &str) -> PathBuf {
     format!("/etc/systemd/system/{unit}.d/{DROP_IN}").into()
 }
 
 /// The variables that the drop-in gives the processes of `unit`, for one whose wrapper has cleared them, as
 /// `su -` does. Empty if there is no drop-in.
 #[allow(clippy::disallowed_methods)] // systemd makes the link
-pub(crate) fn variables_of_drop_in(unit: &str) -> Vec<(String, String)> {
+pub fn variables_of_drop_in(unit: &str) -> Vec<(String, String)> {
     let drop_in = UnitSettings::read([&drop_in_of(unit)]);
     let mut variables = Vec::new();
     for line in drop_in.0.iter().filter(|it| it.name == "Environment") {

@@ -22,21 +22,21 @@ use super::{
 };
 
 /// Where a configuration is loaded from, apart from the environment.
-pub(crate) struct Loader<'a> {
-    pub(crate) overrides: &'a Overrides,
-    pub(crate) legacy_flags: &'a LegacyFlags,
-    pub(crate) default_file: &'a Path,
+pub struct Loader<'a> {
+    pub overrides: &'a Overrides,
+    pub legacy_flags: &'a LegacyFlags,
+    pub default_file: &'a Path,
     /// Where to look for the credentials that systemd would pass to the service.
-    pub(crate) credential_stores: &'a [&'a Path],
-    pub(crate) reader: ReadBy,
+    pub credential_stores: &'a [&'a Path],
+    pub reader: ReadBy,
     /// Finds the node's id in a data directory. It is asked only if no source gives an id.
-    pub(crate) stored_id: &'a dyn Fn(&Path) -> Option<u64>,
+    pub stored_id: &'a dyn Fn(&Path) -> Option<u64>,
 }
 
 impl Loader<'_> {
     /// The configuration, and the conflicts between its values. A node must not run with a conflict.
     /// If there is any other problem, the error lists the conflicts too.
-    pub(crate) fn load(
+    pub fn load(
         &self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
@@ -192,7 +192,7 @@ fn empty_secrets(empty: &[(&str, String)], is_set: impl Fn(&str) -> bool) -> Vec
 }
 
 /// Turns the conflicts that [`Loader::load`] returns into an error.
-pub(crate) fn without_conflicts(
+pub fn without_conflicts(
     (loaded, conflicts): (LoadedConfig, Vec<ConfigProblem>),
 ) -> Result<LoadedConfig, ConfigError> {
     if conflicts.is_empty() {

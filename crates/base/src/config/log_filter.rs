@@ -8,7 +8,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
     "Cannot understand {part:?} in the log filter {filter:?}: expected off, error, warn, info, \
      debug, trace or TARGET=LEVEL, separated by commas, such as \"info,aspen::raft=debug\""
 )]
-pub(crate) struct FilterError {
+pub struct FilterError {
     filter: String,
     part: String,
 }

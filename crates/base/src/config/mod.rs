@@ -27,50 +27,50 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub(crate) mod backup_origins;
+pub mod backup_origins;
 mod clients;
-pub(crate) mod cluster_file;
-pub(crate) mod cluster_record;
+pub mod cluster_file;
+pub mod cluster_record;
 mod cross_key_checks;
-pub(crate) mod id_file;
+pub mod id_file;
 mod keys;
-pub(crate) mod known_members;
-pub(crate) mod launch;
-pub(crate) mod legacy;
+pub mod known_members;
+pub mod launch;
+pub mod legacy;
 mod legacy_rules;
-pub(crate) mod legacy_unit;
+pub mod legacy_unit;
 mod loader;
 pub(crate) mod log_filter;
 mod merged;
 mod report;
-pub(crate) mod rewrite;
-pub(crate) mod service_variables;
-pub(crate) mod settings;
+pub mod rewrite;
+pub mod service_variables;
+pub mod settings;
 mod sources;
 #[cfg(test)]
-pub(crate) mod tests;
-pub(crate) mod translate;
-pub(crate) mod unit_credentials;
-pub(crate) mod unit_file;
-pub(crate) mod unit_note;
-pub(crate) mod values;
+mod tests;
+pub mod translate;
+pub mod unit_credentials;
+pub mod unit_file;
+pub mod unit_note;
+pub mod values;
 
 pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
-pub(crate) use self::sources::fragments::{ConfigProblem, Origin};
+pub use self::sources::fragments::{ConfigProblem, Origin};
 
-pub(crate) use self::keys::keys_and_defaults;
+pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Diagnostic;
 use self::legacy::LegacySettings;
-pub(crate) use self::loader::{Loader, without_conflicts};
+pub use self::loader::{Loader, without_conflicts};
 use self::settings::Settings;
-pub(crate) use self::sources::credentials::{
+pub use self::sources::credentials::{
     CREDENTIAL_STORES, CredentialUpdate, SERVICE_TABLE, credential_update_file,
 };
 use self::sources::fragments::{self, Fragment};
-pub(crate) use self::sources::legacy::LegacyFlags;
-pub(crate) use self::sources::secret_files::ReadBy;
-pub(crate) use self::sources::service_file::variables_of_service;
+pub use self::sources::legacy::LegacyFlags;
+pub use self::sources::secret_files::ReadBy;
+pub use self::sources::service_file::variables_of_service;
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
 use crate::os::exit::Exit;
@@ -153,9 +153,9 @@ pub struct LoadedConfig {
     /// The validated settings.
     pub settings: Settings,
     /// The file that was read. `None` if no file was named and the default file does not exist.
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     /// The configuration file if a secret is written in it, and the files that `KEY_file` names.
-    pub(crate) files_with_secrets: BTreeSet<PathBuf>,
+    pub files_with_secrets: BTreeSet<PathBuf>,
     merged: merged::Merged,
     /// All values from the file, the credentials, the environment and the command line, lowest
     /// precedence first.
@@ -168,15 +168,15 @@ pub struct LoadedConfig {
     empty_variables: Vec<(&'static str, String)>,
     legacy: LegacySettings,
     /// The node's id, if it comes from the data directory.
-    pub(crate) adopted_id: Option<u64>,
+    pub adopted_id: Option<u64>,
     /// For a node in a legacy unit: the configuration file of the packaged service that it stands in for.
-    pub(crate) service_config: Option<PathBuf>,
+    pub service_config: Option<PathBuf>,
 }
 
 impl LoadedConfig {
     /// The configuration of the node on this machine, for a client. Conflicts between values are not
     /// checked: secrets that only the service manager can read would seem to be missing.
-    pub(crate) fn of_local_node(
+    pub fn of_local_node(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         default_file: &Path,
     ) -> Result<Self, ConfigError> {
@@ -184,19 +184,19 @@ impl LoadedConfig {
     }
 
     /// Like [`Self::of_local_node`], without secrets. Only the address of the API is checked.
-    pub(crate) fn for_probe(
+    pub fn for_probe(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         default_file: &Path,
     ) -> Result<Self, ConfigError> {
         load_local(environment, default_file, ReadBy::Probe)
     }
 
-    pub(crate) fn legacy(&self) -> &LegacySettings {
+    pub fn legacy(&self) -> &LegacySettings {
         &self.legacy
     }
 
     /// The file that was read, unless it is a device or a pipe: these cannot record a migration.
-    pub(crate) fn regular_file(&self) -> Option<&Path> {
+    pub fn regular_file(&self) -> Option<&Path> {
         self.file.as_deref().filter(|file| {
             let found = durable::follow(file).and_then(|file| durable::metadata(&file));
             found.map_or(true, |it| it.is_file())
@@ -204,7 +204,7 @@ impl LoadedConfig {
     }
 
     /// The setting that chooses SQLite, as it is written in the source that now chooses the backend.
-    pub(crate) fn setting_for_sqlite(&self) -> String {
+    pub fn setting_for_sqlite(&self) -> String {
         let mut effective = fragments::effective(&self.given);
         let backend = effective.find(|it| it.path == "cluster.storage_backend");
         match backend.map(|it| &it.origin) {
@@ -215,7 +215,7 @@ impl LoadedConfig {
     }
 
     /// The file from which a unit of ours loads the secret `key`. `None` for a configuration of any other.
-    pub(crate) fn stored_credential(&self, key: &str) -> Option<PathBuf> {
+    pub fn stored_credential(&self, key: &str) -> Option<PathBuf> {
         let default = Path::new(DEFAULT_FILE);
         let file = self.service_config.as_ref().or(self.file.as_ref())?;
         let stores = [Path::new(CREDENTIAL_STORES[0])];
@@ -224,23 +224,23 @@ impl LoadedConfig {
     }
 
     /// Whether a source sets `key`, even to its default value.
-    pub(crate) fn is_given(&self, key: &str) -> bool {
+    pub fn is_given(&self, key: &str) -> bool {
         self.given.iter().any(|it| it.path == key)
     }
 
     /// Whether neither a setting nor systemd names the data directory.
-    pub(crate) fn has_default_data_dir(&self) -> bool {
+    pub fn has_default_data_dir(&self) -> bool {
         self.origin("node.data_dir") == Origin::Default.to_string()
     }
 
     /// The keys of the secrets that are set, those of clients too.
-    pub(crate) fn secret_keys(&self) -> impl Iterator<Item = &str> {
+    pub fn secret_keys(&self) -> impl Iterator<Item = &str> {
         let secrets = self.given.iter().filter(|it| it.key.secret);
         secrets.map(|fragment| fragment.path.as_str())
     }
 
     /// The names of the variables that hold secrets.
-    pub(crate) fn secret_variables(&self) -> impl Iterator<Item = &str> {
+    pub fn secret_variables(&self) -> impl Iterator<Item = &str> {
         let secrets = self.given.iter().filter(|it| it.key.secret);
         secrets.filter_map(|fragment| match &fragment.origin {
             Origin::Environment(name) if !name.to_uppercase().ends_with("_FILE") => {
@@ -251,7 +251,7 @@ impl LoadedConfig {
     }
 
     /// Whether a key is set that only a node with peers needs, even to its default value.
-    pub(crate) fn has_peer_settings(&self) -> bool {
+    pub fn has_peer_settings(&self) -> bool {
         let cluster = &self.settings.cluster;
         cluster.protection().is_some()
             || !cluster.initial_members.is_empty()
@@ -303,7 +303,7 @@ fn load_with(
 /// A value from one source that another source overrides with a different value. The node logs it
 /// at start. Values are as TOML writes them; secret ones are not shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Contradiction {
+pub struct Contradiction {
     /// The key.
     pub key: String,
     /// The value that was given and has no effect.
@@ -328,13 +328,13 @@ impl fmt::Display for Contradiction {
 
 impl LoadedConfig {
     /// Whether the file sets any key. The record of a migration does not count.
-    pub(crate) fn has_file_values(&self) -> bool {
+    pub fn has_file_values(&self) -> bool {
         let mut given = self.given.iter();
         given.any(|fragment| self.is_config_file(&fragment.origin))
     }
 
     /// The values in effect that are probably not what was meant: each one's key, and a sentence.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = (&str, String)> {
+    pub fn warnings(&self) -> impl Iterator<Item = (&str, String)> {
         let empty = self.empty_variables.iter();
         let unset = empty.filter(|(key, _)| self.given.iter().all(|it| it.path != *key));
         let unset =
@@ -361,7 +361,7 @@ impl LoadedConfig {
     }
 
     /// The values that one source gives and another overrides with a different value.
-    pub(crate) fn contradictions(&self) -> Vec<Contradiction> {
+    pub fn contradictions(&self) -> Vec<Contradiction> {
         let overridden = self.given.iter().filter_map(|fragment| {
             let value = self.merged.value(&fragment.path);
             let origin = match (value, &self.members_origin) {

@@ -10,11 +10,11 @@ use crate::fs::durable;
 use crate::os::own_unit;
 
 /// Both packaged units read it.
-pub(crate) const DEFAULT_ENVIRONMENT_FILE: &str = "/etc/default/aspen-node";
+pub const DEFAULT_ENVIRONMENT_FILE: &str = "/etc/default/aspen-node";
 
 /// The variables that will set `node.id` and `cluster.join` at the next start of `service`, which has
 /// no `.service`. Files that this user may not read are skipped.
-pub(crate) fn identity_in(service: &str) -> Vec<(OsString, OsString)> {
+pub fn identity_in(service: &str) -> Vec<(OsString, OsString)> {
     let unit = format!("{service}.service");
     let settings = UnitSettings::read(&own_unit::files_of(&unit));
     let values = |name: &str| {
@@ -53,7 +53,7 @@ pub(crate) fn identity_in(service: &str) -> Vec<(OsString, OsString)> {
 
 /// The variables of an environment file. As in systemd, a line with an invalid name is dropped, such as one
 /// that begins with `export`, and `#` after a value is no comment.
-pub(crate) fn assignments_in(text: &str) -> Vec<(String, String)> {
+pub fn assignments_in(text: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut lines = text.split(['\n', '\r']);
     while let Some(line) = lines.next() {

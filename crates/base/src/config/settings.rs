@@ -34,7 +34,7 @@ pub struct Settings {
 impl Settings {
     /// The sections, or keys of `[log]`, in which `newer` has changes that a running node cannot
     /// apply.
-    pub(crate) fn changes_that_need_a_restart(&self, newer: &Self) -> Vec<&'static str> {
+    pub fn changes_that_need_a_restart(&self, newer: &Self) -> Vec<&'static str> {
         let changed = [
             ("[node]", self.node != newer.node),
             ("[http]", self.http.needs_a_restart_for(&newer.http)),
@@ -62,7 +62,7 @@ impl Settings {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct NodeSection {
     /// The Raft id, at least `MIN_NODE_ID`.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The data directory; it need not exist yet.
     pub data_dir: PathBuf,
 }
@@ -71,63 +71,63 @@ pub struct NodeSection {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct HttpSection {
     /// Where the API listens; port 0 lets the kernel choose.
-    pub(crate) listen: SocketAddr,
+    pub listen: SocketAddr,
     /// Whether the API may listen without TLS or without a token on an address that other machines
     /// reach.
-    pub(crate) insecure: bool,
+    pub insecure: bool,
     /// Whether requests without a token may use all routes for keys, unless a token for keys is set.
     #[serde(default)]
-    pub(crate) open_keys: bool,
+    pub open_keys: bool,
     /// The maximum number of open connections, from 1 to `MAX_CONNECTIONS`.
-    pub(crate) max_connections: u64,
+    pub max_connections: u64,
     /// The certificate's file. It is set if and only if `tls_key` is set.
     pub tls_certificate: Option<PathBuf>,
     /// The private key's file.
     pub tls_key: Option<PathBuf>,
     /// The token that requests need.
-    pub(crate) token: Option<Secret>,
+    pub token: Option<Secret>,
     /// The token that requests to `/admin` need.
-    pub(crate) admin_token: Option<Secret>,
+    pub admin_token: Option<Secret>,
     /// Accepted like `token`, during a token rotation.
-    pub(crate) second_token: Option<Secret>,
+    pub second_token: Option<Secret>,
     /// Accepted like `admin_token`, during a token rotation.
-    pub(crate) second_admin_token: Option<Secret>,
+    pub second_admin_token: Option<Secret>,
     /// `[http.clients]`
     #[serde(default)]
-    pub(crate) clients: ClientTable,
+    pub clients: ClientTable,
 }
 
 impl HttpSection {
     /// The files of the certificate and of its key.
-    pub(crate) fn tls(&self) -> Option<(&Path, &Path)> {
+    pub fn tls(&self) -> Option<(&Path, &Path)> {
         self.tls_certificate.as_deref().zip(self.tls_key.as_deref())
     }
 
     /// Whether `token` or a client is set. Keys then always need a token.
-    pub(crate) fn has_token_for_keys(&self) -> bool {
+    pub fn has_token_for_keys(&self) -> bool {
         self.token.is_some() || self.second_token.is_some() || !self.clients.is_empty()
     }
 
     /// Whether a running listener with these settings needs a restart to apply all of `newer`.
-    pub(crate) fn needs_a_restart_for(&self, newer: &Self) -> bool {
+    pub fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let restart_only = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
         restart_only(self) != restart_only(newer)
     }
 }
 
 /// By name.
-pub(crate) type ClientTable = BTreeMap<String, ClientSection>;
+pub type ClientTable = BTreeMap<String, ClientSection>;
 
 /// `[http.clients.NAME]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(crate) struct ClientSection {
-    pub(crate) token: Option<Secret>,
-    pub(crate) second_token: Option<Secret>,
+pub struct ClientSection {
+    pub token: Option<Secret>,
+    pub second_token: Option<Secret>,
     /// Prefixes of keys.
-    pub(crate) read: Vec<String>,
-    pub(crate) write: Vec<String>,
-    pub(crate) monitor: bool,
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+    pub monitor: bool,
 }
 
 /// `[raft]`
@@ -137,10 +137,10 @@ pub struct RaftSection {
     pub log_keep: u64,
     /// How long a leader may be silent before another is elected.
     #[serde(rename = "election_timeout_ms", deserialize_with = "milliseconds")]
-    pub(crate) election_timeout: Duration,
+    pub election_timeout: Duration,
     /// The interval between a leader's heartbeats.
     #[serde(rename = "heartbeat_ms", deserialize_with = "milliseconds")]
-    pub(crate) heartbeat: Duration,
+    pub heartbeat: Duration,
     /// How often members compare their data; zero for never.
     #[serde(rename = "compare_seconds", deserialize_with = "seconds")]
     pub compare: Duration,
@@ -150,7 +150,7 @@ pub struct RaftSection {
 
 impl RaftSection {
     /// How often the node scrubs its data; zero for never.
-    pub(crate) fn scrub(&self) -> Duration {
+    pub fn scrub(&self) -> Duration {
         self.scrub_seconds.map_or(self.compare, Duration::from_secs)
     }
 }
@@ -161,15 +161,15 @@ pub struct ClusterSection {
     /// Where the state machine lives.
     pub storage_backend: Backend,
     /// Settings of the SQLite backend.
-    pub(crate) sqlite: SqliteSection,
+    pub sqlite: SqliteSection,
     /// Where other nodes connect.
-    pub(crate) peer_listen: SocketAddr,
+    pub peer_listen: SocketAddr,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
-    pub(crate) join: bool,
+    pub join: bool,
     /// The secret that the nodes of the cluster share.
-    pub(crate) secret: Option<Secret>,
+    pub secret: Option<Secret>,
     /// Nodes that know this secret are accepted too, during a secret rotation.
-    pub(crate) second_secret: Option<Secret>,
+    pub second_secret: Option<Secret>,
     /// This node's certificate for other nodes. It is set if and only if `tls_key` and `tls_ca` are
     /// set.
     pub tls_certificate: Option<PathBuf>,
@@ -186,7 +186,7 @@ pub struct ClusterSection {
 
 impl ClusterSection {
     /// The files for TLS between nodes; `None` unless certificate, key and authorities are all set.
-    pub(crate) fn tls(&self) -> Option<PeerFiles> {
+    pub fn tls(&self) -> Option<PeerFiles> {
         Some(PeerFiles {
             certificate: self.tls_certificate.clone()?,
             key: self.tls_key.clone()?,
@@ -196,7 +196,7 @@ impl ClusterSection {
     }
 
     /// How the nodes authenticate each other; `None` if they do not.
-    pub(crate) fn protection(&self) -> Option<Protection> {
+    pub fn protection(&self) -> Option<Protection> {
         if let Some(files) = self.tls() {
             return Some(Protection::Certificates(files));
         }
@@ -208,7 +208,7 @@ impl ClusterSection {
 
     /// The file descriptors that the pool of read connections needs. Only SQLite has a pool. Each
     /// connection opens the database and its WAL.
-    pub(crate) fn pool_descriptors(&self) -> usize {
+    pub fn pool_descriptors(&self) -> usize {
         match self.storage_backend {
             Backend::Sqlite => 2 * self.sqlite.pool_size as usize,
             Backend::Redb | Backend::Memory => 0,
@@ -239,9 +239,9 @@ impl ClusterSection {
 
 /// `[cluster.sqlite]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct SqliteSection {
+pub struct SqliteSection {
     /// Read connections, from 1 to `MAX_POOL_SIZE`.
-    pub(crate) pool_size: u32,
+    pub pool_size: u32,
 }
 
 /// One line of `[cluster.initial_members]`. Each address is a host (name or IP address) and a port.
@@ -249,25 +249,25 @@ pub(crate) struct SqliteSection {
 pub struct MemberSection {
     /// Where other nodes reach the member.
     #[serde(default)]
-    pub(crate) peer: String,
+    pub peer: String,
     /// Where clients reach the member's API.
     #[serde(default)]
-    pub(crate) http: String,
+    pub http: String,
 }
 
 /// `[migration]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MigrationSection {
     /// How the source is kept.
-    pub(crate) backup: BackupKind,
+    pub backup: BackupKind,
     /// How many backups are kept, at least `MIN_KEEP_BACKUPS`.
     pub keep_backups: u32,
     /// How much of a migration's result is compared with its source.
-    pub(crate) verify: Verify,
+    pub verify: Verify,
     /// Whether the node serves during a migration.
-    pub(crate) mode: MigrationMode,
+    pub mode: MigrationMode,
     /// The share of the time in which a live migration copies.
-    pub(crate) share_percent: u8,
+    pub share_percent: u8,
 }
 
 impl MigrationSection {
@@ -285,7 +285,7 @@ impl MigrationSection {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct LogSection {
     /// What is logged, as [`log_filter::parse`](super::log_filter::parse) reads it.
-    pub(crate) filter: String,
+    pub filter: String,
     /// The format of the text log.
     pub(crate) format: LogFormat,
     /// A file to which the text log is also written.

@@ -14,25 +14,6 @@ mod problems;
 mod protection;
 mod report;
 
-/// Runs `work` as a user without privileges, in a thread of its own; `None`
-/// where this process may not change users. Root passes every check of permissions.
-pub(crate) fn unprivileged<T: Send>(user: u32, work: impl FnOnce() -> T + Send) -> Option<T> {
-    if !nix::unistd::Uid::effective().is_root() {
-        eprintln!("not tested: needs root to become another user");
-        return None;
-    }
-    std::thread::scope(|threads| {
-        let thread = threads.spawn(|| {
-            // SAFETY: the bare system call changes the ids of this thread alone, where the
-            // wrapper of libc would change them for all tests; it touches no memory.
-            let changed = unsafe { nix::libc::syscall(nix::libc::SYS_setresuid, user, user, user) };
-            assert_eq!(changed, 0);
-            work()
-        });
-        Some(thread.join().unwrap())
-    })
-}
-
 /// A configuration file in a directory of its own, and what else is given.
 struct Given {
     dir: tempfile::TempDir,

@@ -25,27 +25,27 @@ const DATA_DIR: &str = "node.data_dir";
 
 /// The settings of a legacy node.
 #[derive(Debug)]
-pub(crate) struct Translation {
+pub struct Translation {
     /// The file that `--config` names.
-    pub(crate) file: Option<PathBuf>,
-    pub(crate) id: Option<u64>,
+    pub file: Option<PathBuf>,
+    pub id: Option<u64>,
     /// Absolute.
-    pub(crate) data_dir: PathBuf,
-    pub(crate) listen: SocketAddr,
+    pub data_dir: PathBuf,
+    pub listen: SocketAddr,
     /// What its variable says. No other source could choose the backend.
-    pub(crate) backend: Option<Backend>,
+    pub backend: Option<Backend>,
     /// All other settings that have an effect today.
-    pub(crate) others: Vec<NewSetting>,
+    pub others: Vec<NewSetting>,
     /// The places and names of settings that cannot be read.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
     /// The problems of those among them that were meant to protect the API.
-    pub(crate) lost_protection: Vec<ConfigProblem>,
-    pub(crate) legacy: LegacySettings,
+    pub lost_protection: Vec<ConfigProblem>,
+    pub legacy: LegacySettings,
 }
 
 impl Translation {
     /// Fails if the file or the command line cannot be read.
-    pub(crate) fn of(launch: &Launch) -> Result<Self, ConfigError> {
+    pub fn of(launch: &Launch) -> Result<Self, ConfigError> {
         let (overrides, legacy_flags) = launch.flags()?;
         let mut file = ConfigSource::default();
         if overrides.config.is_some()
@@ -107,18 +107,18 @@ impl Translation {
 
 impl LoadedConfig {
     /// Lets a start's planner see the paths and peers of the legacy node that these settings replace.
-    pub(crate) fn with_legacy(self, legacy: LegacySettings) -> Self {
+    pub fn with_legacy(self, legacy: LegacySettings) -> Self {
         Self { legacy, ..self }
     }
 }
 
 /// Whether the legacy release read a variable of this name.
-pub(crate) fn is_legacy_variable(name: &str) -> bool {
+pub fn is_legacy_variable(name: &str) -> bool {
     legacy_keys::of_variable(name).is_some()
 }
 
 /// Whether a configuration file has the form of the legacy release.
-pub(crate) fn is_legacy_file(text: &str) -> bool {
+pub fn is_legacy_file(text: &str) -> bool {
     ConfigSource::file(Path::new(""), text.as_bytes())
         .legacy
         .has_file
@@ -131,7 +131,7 @@ fn value_of<T: serde::de::DeserializeOwned>(given: &[Fragment], key: &str) -> Op
 
 /// The part of the packaged service's configuration `file` that is also for the node in a legacy unit, as a
 /// file of its own with all tokens in it. `None` if there is no such part.
-pub(crate) fn http_table_of(
+pub fn http_table_of(
     file: &Path,
     variables: &[(OsString, OsString)],
 ) -> Result<Option<String>, ConfigError> {

@@ -22,26 +22,26 @@ const ENCRYPTED: &str = "LoadCredentialEncrypted";
 const IMPORT: &str = "ImportCredential";
 
 /// systemd makes this link at each start of `unit`, before it loads the credentials.
-pub(crate) fn invocation_link(unit: &str) -> PathBuf {
+pub fn invocation_link(unit: &str) -> PathBuf {
     format!("/run/systemd/units/invocation:{unit}").into()
 }
 
 /// Where a unit takes a credential from.
 #[derive(PartialEq, Eq)]
-pub(crate) struct CredentialSource {
+pub struct CredentialSource {
     /// A path, or a name in the stores.
     name: PathBuf,
     /// The setting that names it.
     setting: String,
     /// Whether a later line resets that setting, so that systemd does not load the credential.
-    pub(crate) is_reset: bool,
+    pub is_reset: bool,
     /// Whether the unit may get the credential in another way if the file is missing.
-    pub(crate) has_fallback: bool,
+    pub has_fallback: bool,
 }
 
 impl CredentialSource {
     /// The last line that loads the credential `id` counts, even if a later one resets the setting.
-    pub(crate) fn of(settings: &UnitSettings, unit: &str, id: &str) -> Option<Self> {
+    pub fn of(settings: &UnitSettings, unit: &str, id: &str) -> Option<Self> {
         let mut found: Option<Self> = None;
         let mut has_fallback = false;
         for line in &settings.0 {
@@ -78,12 +78,12 @@ impl CredentialSource {
         Some(found)
     }
 
-    pub(crate) fn is_encrypted(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         self.setting == ENCRYPTED
     }
 
     /// Only systemd can read a credential from a socket, or expand the remaining specifiers.
-    pub(crate) fn is_for_systemd(&self) -> bool {
+    pub fn is_for_systemd(&self) -> bool {
         let is_socket = || {
             self.name
                 .metadata()
@@ -93,7 +93,7 @@ impl CredentialSource {
     }
 
     /// Fails if this user may not look. A dangling link counts as a file, so that reading it fails.
-    pub(crate) fn file(&self) -> io::Result<Option<PathBuf>> {
+    pub fn file(&self) -> io::Result<Option<PathBuf>> {
         let mut stores = Vec::new();
         if self.setting != LOAD {
             stores.extend(STORES.map(|store| format!("{store}.encrypted")));

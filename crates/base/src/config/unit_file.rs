@@ -22,14 +22,14 @@ const MOVED_SETTINGS: &str = "StartLimit FailureAction RebootArgument";
 
 /// One assignment. Its value is as it was written, on one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Directive {
-    pub(crate) section: String,
-    pub(crate) name: String,
-    pub(crate) value: String,
+pub struct Directive {
+    pub section: String,
+    pub name: String,
+    pub value: String,
 }
 
 impl Directive {
-    pub(crate) fn new(section: &str, name: &str, value: &str) -> Self {
+    pub fn new(section: &str, name: &str, value: &str) -> Self {
         Self {
             section: section.to_owned(),
             name: name.to_owned(),
@@ -49,7 +49,7 @@ impl Directive {
     }
 
     /// The same, as the unit `unit` means it, for a unit with another name.
-    pub(crate) fn as_in(&self, unit: &str) -> Self {
+    pub fn as_in(&self, unit: &str) -> Self {
         Self {
             value: with_name_specifiers(&self.value, unit),
             ..self.clone()
@@ -68,10 +68,10 @@ impl fmt::Display for Directive {
 
 /// The assignments of a unit and its drop-ins, in their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UnitSettings(pub(crate) Vec<Directive>);
+pub struct UnitSettings(pub Vec<Directive>);
 
 impl UnitSettings {
-    pub(crate) fn read<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
+    pub fn read<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let read = |file: &PathBuf| durable::read_regular_following_links(file, MAX_BYTES).ok();
         let texts = files.into_iter().filter_map(read);
         let directives = texts.flat_map(|text| Self::parse(&String::from_utf8_lossy(&text)).0);
@@ -79,7 +79,7 @@ impl UnitSettings {
     }
 
     /// Replaces `%y` and `%Y`, which stand for the unit's own file and its directory.
-    pub(crate) fn located_at(mut self, unit_file: Option<&PathBuf>) -> Self {
+    pub fn located_at(mut self, unit_file: Option<&PathBuf>) -> Self {
         let Some(file) = unit_file.and_then(|file| durable::follow(file).ok()) else {
             return self;
         };
@@ -95,7 +95,7 @@ impl UnitSettings {
     }
 
     /// The effective values of the settings whose names have this `beginning`.
-    pub(crate) fn values(&self, beginning: &str) -> Vec<&str> {
+    pub fn values(&self, beginning: &str) -> Vec<&str> {
         let named = self
             .effective()
             .into_iter()
@@ -103,7 +103,7 @@ impl UnitSettings {
         named.map(|setting| setting.value.as_str()).collect()
     }
 
-    pub(crate) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let mut section = "";
         let mut directives = Vec::new();
         let lines = joined_lines(text);
@@ -125,7 +125,7 @@ impl UnitSettings {
     }
 
     /// Those that no later, empty assignment resets.
-    pub(crate) fn effective(&self) -> Vec<&Directive> {
+    pub fn effective(&self) -> Vec<&Directive> {
         let mut effective: Vec<&Directive> = Vec::new();
         for directive in &self.0 {
             if directive.value.is_empty() {
@@ -138,7 +138,7 @@ impl UnitSettings {
     }
 
     /// The last assignment of `name`, unless it is empty.
-    pub(crate) fn last(&self, name: &str) -> Option<&Directive> {
+    pub fn last(&self, name: &str) -> Option<&Directive> {
         let last = self.0.iter().rfind(|directive| directive.name == name);
         last.filter(|directive| !directive.value.is_empty())
     }
@@ -206,7 +206,7 @@ fn with_name_specifiers(value: &str, unit: &str) -> String {
 }
 
 /// In a unit's name, `-` stands for `/`, and `\x2d` for `-`. Other escapes stay as they are.
-pub(crate) fn unescaped(part: &str) -> String {
+pub fn unescaped(part: &str) -> String {
     part.replace('-', "/").replace("\\x2d", "-")
 }
 

@@ -17,20 +17,20 @@ const MAX_BYTES: u64 = 1 << 16;
 
 /// It exists until the node has moved to a packaged service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UnitNote {
-    pub(crate) unit: String,
-    pub(crate) data_dir: PathBuf,
+pub struct UnitNote {
+    pub unit: String,
+    pub data_dir: PathBuf,
     /// The configuration file of the packaged service that would take the unit's place.
-    pub(crate) service_config: PathBuf,
+    pub service_config: PathBuf,
 }
 
 impl UnitNote {
-    pub(crate) fn read(unit: &str) -> Option<Self> {
+    pub fn read(unit: &str) -> Option<Self> {
         let bytes = durable::read_regular_following_links(&file(unit), MAX_BYTES).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    pub(crate) fn read_all() -> Vec<Self> {
+    pub fn read_all() -> Vec<Self> {
         let mut names = durable::list(Path::new(DIRECTORY)).unwrap_or_default();
         names.sort();
         let units = names
@@ -40,7 +40,7 @@ impl UnitNote {
     }
 
     /// The note of the unit that runs this release in place of the packaged service with that `config`.
-    pub(crate) fn standing_in_for(config: &Path) -> Option<Self> {
+    pub fn standing_in_for(config: &Path) -> Option<Self> {
         let mut notes = Self::read_all();
         notes.retain(|it| it.service_config == config && durable::exists(&drop_in_of(&it.unit)));
         // A legacy package's own unit may never have been used.
@@ -50,16 +50,16 @@ impl UnitNote {
     }
 }
 
-pub(crate) fn file(unit: &str) -> PathBuf {
+pub fn file(unit: &str) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{unit}.json"))
 }
 
 /// A copy of the files of `unit`, for root alone. It exists for as long as that unit is to run this release.
-pub(crate) fn saved_files(unit: &str) -> PathBuf {
+pub fn saved_files(unit: &str) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{unit}.files"))
 }
 
 /// Where the node of `unit` keeps its `ClusterRecord`. It belongs to the node's user.
-pub(crate) fn record_dir(unit: &str) -> PathBuf {
+pub fn record_dir(unit: &str) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{unit}.record"))
 }

@@ -13,7 +13,7 @@ pub(crate) const MAX_POOL_SIZE: u64 = 1024;
 /// The minimum number of backups to keep: a rollback needs one.
 pub(crate) const MIN_KEEP_BACKUPS: u64 = 1;
 /// The smallest node id: 0 is what an unset id looks like in Raft messages.
-pub(crate) const MIN_NODE_ID: u64 = 1;
+pub const MIN_NODE_ID: u64 = 1;
 
 /// The maximum number of API connections. Each costs a descriptor, and a process is rarely allowed
 /// more descriptors than this.
@@ -113,7 +113,7 @@ choice! {
 
 choice! {
     /// When a node that has to migrate begins to serve.
-    pub(crate) MigrationMode {
+    pub MigrationMode {
         /// After the migration.
         Offline = "offline",
         /// At once.

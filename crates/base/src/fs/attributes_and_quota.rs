@@ -32,7 +32,7 @@ pub enum Obstacle {
 /// Whether `file` is on a network file system, where locks of `flock` and of `fcntl` exclude each
 /// other (flock(2)).
 #[must_use]
-pub(crate) fn is_on_network_fs(file: &File) -> bool {
+pub fn is_on_network_fs(file: &File) -> bool {
     /// The magic numbers of NFS, SMB, CIFS and SMB2, from linux/magic.h.
     const REMOTE: [u32; 4] = [0x6969, 0x517B, 0xFF53_4D42, 0xFE53_4D42];
     let metadata = nix::sys::statfs::fstatfs(file);
@@ -44,7 +44,7 @@ pub(crate) fn is_on_network_fs(file: &File) -> bool {
 /// reads the file's attributes, and asks the kernel for the permission check that a rename makes.
 /// `None` if no obstacle is found; the rename may still fail.
 #[must_use]
-pub(crate) fn of_file(path: &Path) -> Option<Obstacle> {
+pub fn of_file(path: &Path) -> Option<Obstacle> {
     let found = attributes(path)?;
     let flags = [
         (StatxAttributes::MOUNT_ROOT, Obstacle::Mount),
@@ -58,13 +58,13 @@ pub(crate) fn of_file(path: &Path) -> Option<Obstacle> {
 
 /// Whether something is mounted on `path`.
 #[must_use]
-pub(crate) fn is_mount(path: &Path) -> bool {
+pub fn is_mount(path: &Path) -> bool {
     attributes(path).is_some_and(|found| found.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// Why no file in `dir` can be renamed or removed, whatever the mode of `dir` allows.
 #[must_use]
-pub(crate) fn of_directory(dir: &Path) -> Option<Obstacle> {
+pub fn of_directory(dir: &Path) -> Option<Obstacle> {
     let found = attributes(dir)?;
     match () {
         () if found.contains(StatxAttributes::IMMUTABLE) => Some(Obstacle::Immutable),
@@ -100,7 +100,7 @@ fn removal_obstacle(path: &Path) -> Option<Obstacle> {
 /// Why `file` cannot get a hard link in the directory of `spare`; `None` if it can, or if `spare`
 /// exists already. Tests this by creating the link `spare` and removing it at once.
 #[must_use]
-pub(crate) fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
+pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
     let tried = DirectoryEntry::of(spare).and_then(|spare| {
         spare.link_to(file)?;
         spare.unlink()
@@ -115,7 +115,7 @@ pub(crate) fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
 /// for root, if there is no hard limit, or if the system does not report quotas. A quota on the
 /// directory itself (a project quota) is already included in [`super::durable::free_space`].
 #[must_use]
-pub(crate) fn quota_left(dir: &Path) -> Option<u64> {
+pub fn quota_left(dir: &Path) -> Option<u64> {
     let dir = directory_handle::open_to_read(dir).ok()?;
     let metadata = dir.metadata().ok()?;
     let user = nix::unistd::geteuid();
@@ -174,7 +174,7 @@ fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
 /// created and removed at once. True if no file can be created: the next write reports that error.
 #[must_use]
 #[allow(clippy::disallowed_methods)] // no name, or a new one: neither follows a link
-pub(crate) fn shares_memory(dir: &Path, spare: &Path) -> bool {
+pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(FILE_MODE);
     let unnamed = options.clone().custom_flags(libc::O_TMPFILE).open(dir);

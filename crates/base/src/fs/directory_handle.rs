@@ -57,7 +57,7 @@ static WATCHED: Mutex<BTreeMap<(FileId, OsString), FileId>> = Mutex::new(BTreeMa
 
 /// A directory that stays open, and is used by every operation on a path in it.
 #[derive(Debug)]
-pub(crate) struct HeldDirectory {
+pub struct HeldDirectory {
     handle: File,
     /// Two absolute paths: the path as it was given, and the path with symbolic links resolved.
     paths: [PathBuf; 2],
@@ -66,7 +66,7 @@ pub(crate) struct HeldDirectory {
 impl HeldDirectory {
     /// Opens `dir`. Until the result is dropped, this handle resolves all paths in `dir`.
     #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
-    pub(crate) fn open(dir: &Path) -> io::Result<Arc<Self>> {
+    pub fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let held = Arc::new(Self {
             handle: open_directory(dir)?,
             paths: [std::path::absolute(dir)?, dir.canonicalize()?],
@@ -151,7 +151,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 /// never closed, because the library may use the path until the process ends. Without `/proc`, the
 /// result is the plain path, even if it is too long.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
-pub(crate) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
+pub fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let entry = DirectoryEntry::of(path)?;
     let full = parent(path).canonicalize()?.join(entry.name);
@@ -212,7 +212,7 @@ impl Directory {
 }
 
 /// Opens a directory itself, to sync or to list it.
-pub(crate) fn open_to_read(dir: &Path) -> io::Result<File> {
+pub fn open_to_read(dir: &Path) -> io::Result<File> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let opened = openat(Directory::of(dir)?.file(), ".", flags, Mode::empty())?;
     Ok(opened.into())
@@ -240,14 +240,14 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
 }
 
 /// A name in a directory, whatever it leads to.
-pub(crate) struct DirectoryEntry<'p> {
+pub struct DirectoryEntry<'p> {
     directory: Directory,
     name: &'p OsStr,
 }
 
 impl<'p> DirectoryEntry<'p> {
     /// Finds the directory that holds `path`.
-    pub(crate) fn of(path: &'p Path) -> io::Result<Self> {
+    pub fn of(path: &'p Path) -> io::Result<Self> {
         let name = path
             .file_name()
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?;
@@ -260,7 +260,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Opens the regular file of this name. `access` must not contain `O_CREAT`.
-    pub(crate) fn open(&self, access: OFlag) -> io::Result<File> {
+    pub fn open(&self, access: OFlag) -> io::Result<File> {
         let file = self.open_any(access)?;
         if file.metadata()?.is_file() {
             Ok(file)
@@ -315,7 +315,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Creates a new file with this mode. If root creates it, the directory's owner gets it.
-    pub(crate) fn create(&self, access: OFlag, mode: u32) -> io::Result<File> {
+    pub fn create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         let flags = access | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let wanted = Mode::from_bits_truncate(mode);
         let file = File::from(openat(self.dir(), self.name, flags, wanted)?);
@@ -386,7 +386,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Opens the regular file of this name. Creates the file if it does not exist.
-    pub(crate) fn open_or_create(&self, access: OFlag, mode: u32) -> io::Result<File> {
+    pub fn open_or_create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         loop {
             match self.open(access) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -437,7 +437,7 @@ impl<'p> DirectoryEntry<'p> {
     }
 
     /// Removes the name.
-    pub(crate) fn unlink(&self) -> io::Result<()> {
+    pub fn unlink(&self) -> io::Result<()> {
         let key = self.key()?;
         let mut watched = WATCHED.lock();
         unlinkat(self.dir(), self.name, UnlinkatFlags::NoRemoveDir)?;

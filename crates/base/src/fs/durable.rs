@@ -19,7 +19,7 @@ mod direct;
 mod open_and_inspect;
 mod positioned_file;
 mod reflink;
-pub(crate) mod system_files;
+pub mod system_files;
 mod write_behind;
 
 use std::fs::File;
@@ -31,9 +31,9 @@ use nix::libc;
 use nix::sys::stat::futimens;
 use nix::sys::time::TimeSpec;
 
-pub(crate) use self::positioned_file::PositionedFile;
+pub use self::positioned_file::PositionedFile;
 pub use self::reflink::reflink;
-pub(crate) use self::write_behind::WriteBehind;
+pub use self::write_behind::WriteBehind;
 use super::directory_handle::{self, DirectoryEntry};
 pub use super::names::parent;
 use super::names::with_suffix;
@@ -41,14 +41,14 @@ use crate::os::blocking_pool::assert_may_wait;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 
-pub(crate) use self::copy::drop_cached_range_of;
+pub use self::copy::drop_cached_range_of;
 pub use self::copy::{COPY_CHUNK, Copied, copy, start_writeback};
-pub(crate) use self::copy::{
+pub use self::copy::{
     advise_random, advise_sequential, drop_cached_range, drop_page_cache, has_data, read_ahead,
     reload_page_cache, write_back_and_wait,
 };
-pub(crate) use self::open_and_inspect::has_node_data;
-pub(crate) use self::open_and_inspect::{
+pub use self::open_and_inspect::has_node_data;
+pub use self::open_and_inspect::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open_text_log, open_to_append,
     read_file_or_pipe, read_regular_following_links, require_dir, require_file,
     require_plain_companions, resolved_dir,
@@ -56,7 +56,7 @@ pub(crate) use self::open_and_inspect::{
 pub use self::open_and_inspect::{open, open_to_write};
 
 /// Mode of the files that Aspen makes: only their owner may use them.
-pub(crate) const FILE_MODE: u32 = 0o600;
+pub const FILE_MODE: u32 = 0o600;
 /// Mode of the directories that Aspen makes.
 pub(crate) const DIR_MODE: u32 = 0o750;
 
@@ -70,7 +70,7 @@ pub struct DurableError {
 }
 
 impl DurableError {
-    pub(crate) fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
+    pub fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self {
             operation,
             path: path.to_owned(),
@@ -78,7 +78,7 @@ impl DurableError {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
@@ -90,7 +90,7 @@ impl DurableError {
 
     /// The operating system's reason, without the operation and the path.
     #[must_use]
-    pub(crate) fn into_io(self) -> io::Error {
+    pub fn into_io(self) -> io::Error {
         self.source
     }
 
@@ -171,7 +171,7 @@ pub(super) fn crash_point(_operation: &str, _path: &Path) {}
 /// threads keep running. To show the test that the point is reached, the thread creates a file with the
 /// point's name in the same directory.
 #[allow(clippy::disallowed_methods)] // a test's own files
-pub(crate) fn test_pause_point(operation: &str, path: &Path) {
+pub fn test_pause_point(operation: &str, path: &Path) {
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("ASPEN_TEST_HOLD_FILE")
     {
@@ -202,12 +202,12 @@ fn create(path: &Path) -> io::Result<File> {
 
 /// Opens or creates a file that holds none of the node's data, and whose loss does no harm. So this
 /// function has no crash point. The name is not durable before [`fsync_parent`].
-pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
+pub fn open_or_create(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.open_or_create(OFlag::O_RDWR, FILE_MODE)
 }
 
 /// Makes the content of a file from [`open_or_create`] durable.
-pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
+pub fn fdatasync(file: &File) -> io::Result<()> {
     assert_may_wait();
     file.sync_data()
 }
@@ -217,7 +217,7 @@ pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
 /// # Errors
 /// When the file system has no such files (some FUSE and network file systems), or this one cannot
 /// be made.
-pub(crate) fn create_unnamed(dir: &Path) -> Result<File> {
+pub fn create_unnamed(dir: &Path) -> Result<File> {
     context(
         directory_handle::create_unnamed(dir, FILE_MODE),
         "create a file in",
@@ -228,7 +228,7 @@ pub(crate) fn create_unnamed(dir: &Path) -> Result<File> {
 /// Watches the name of a file that is in use: [`LockedDir::check`](super::lock::LockedDir::check)
 /// fails once `path` leads to another file or to none, unless an operation of this module changed
 /// it. Does nothing if the directory is not locked or the name does not exist.
-pub(crate) fn watch(path: &Path) -> Result<()> {
+pub fn watch(path: &Path) -> Result<()> {
     context(directory_handle::watch(path), "read the metadata of", path)
 }
 
@@ -250,7 +250,7 @@ fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
 /// # Errors
 /// When something else has the name `from`, which then stays, `to` exists, or
 /// the file system refuses.
-pub(crate) fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
+pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
     context(require_name_of(from, examined), "rename", from)?;
     rename_new(from, to)
 }
@@ -258,7 +258,7 @@ pub(crate) fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result
 /// Creates a file, readable by its owner alone, in place of any that has its name. The name is
 /// durable. This is for a file that is ignored until another file refers to it, such as the Raft
 /// log's write-ahead log. A crash in this function does no harm, so it has no crash point.
-pub(crate) fn create_spare(path: &Path) -> Result<File> {
+pub fn create_spare(path: &Path) -> Result<File> {
     remove_spare(path)?;
     let file = context(create(path), "create", path)?;
     sync_directory(parent(path))?;
@@ -268,7 +268,7 @@ pub(crate) fn create_spare(path: &Path) -> Result<File> {
 
 /// Removes a file that `create_spare` or `open_or_create` made, if it exists. Not durable before
 /// [`fsync_parent`].
-pub(crate) fn remove_spare(path: &Path) -> Result<()> {
+pub fn remove_spare(path: &Path) -> Result<()> {
     context(unlink(path), "remove", path).map(|_| ())
 }
 
@@ -282,7 +282,7 @@ fn unlink(path: &Path) -> io::Result<bool> {
 }
 
 /// Creates a directory, its missing parents too, for the owner and its group.
-pub(crate) fn create_dir(path: &Path) -> Result<()> {
+pub fn create_dir(path: &Path) -> Result<()> {
     if is_dir(path) {
         return Ok(());
     }
@@ -297,7 +297,7 @@ pub(crate) fn create_dir(path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// When the device reports an error; the content is then unknown.
-pub(crate) fn fsync(file: &File, path: &Path) -> Result<()> {
+pub fn fsync(file: &File, path: &Path) -> Result<()> {
     assert_may_wait();
     crash_point("fsync", path);
     context(file.sync_all(), "fsync", path)
@@ -309,14 +309,14 @@ pub(crate) fn fsync(file: &File, path: &Path) -> Result<()> {
 /// Without this call, the thread would block in the write to the mapping instead. On kernels before
 /// 6.7, the process cannot map any other memory during that time. So all its threads would soon
 /// block, including the event loop.
-pub(crate) fn wait_for_disk(file: &File) {
+pub fn wait_for_disk(file: &File) {
     assert_may_wait();
     // This call only serves to wait: the kernel waits for the disk before it updates the timestamp.
     let _ = futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
 }
 
 /// Makes the names in the directory that holds `path` durable.
-pub(crate) fn fsync_parent(path: &Path) -> Result<()> {
+pub fn fsync_parent(path: &Path) -> Result<()> {
     let dir = parent(path);
     crash_point("fsync directory", dir);
     sync_directory(dir)
@@ -335,7 +335,7 @@ fn sync_directory(dir: &Path) -> Result<()> {
 /// `path`, or if that exists, the first unused name with a number appended: files that were set
 /// aside earlier are kept.
 #[must_use]
-pub(crate) fn unused_name(path: PathBuf) -> PathBuf {
+pub fn unused_name(path: PathBuf) -> PathBuf {
     let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
     let mut names = std::iter::once(path.clone()).chain(others);
     let free = names.find(|name| !exists(name));
@@ -346,7 +346,7 @@ pub(crate) fn unused_name(path: PathBuf) -> PathBuf {
 ///
 /// # Errors
 /// When `to` exists or the file system refuses.
-pub(crate) fn rename_new(from: &Path, to: &Path) -> Result<()> {
+pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename", to);
     let renamed = (|| {
         let (from, to) = (DirectoryEntry::of(from)?, DirectoryEntry::of(to)?);
@@ -376,7 +376,7 @@ pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
 
 /// Removes a file. A missing file is not an error: the result is then `false`. Not durable before
 /// [`fsync_parent`].
-pub(crate) fn remove(path: &Path) -> Result<bool> {
+pub fn remove(path: &Path) -> Result<bool> {
     crash_point("remove", path);
     context(unlink(path), "remove", path)
 }
@@ -386,7 +386,7 @@ pub(crate) fn remove(path: &Path) -> Result<bool> {
 /// # Errors
 /// When it cannot be opened, written or synced. After a failed write, the file is cut back to its
 /// old length, if that is possible.
-pub(crate) fn append(path: &Path, bytes: &[u8]) -> Result<()> {
+pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
     crash_point("append", path);
     let mut file = context(open_to_append(path, FILE_MODE), "open", path)?;
     let old_length = context(file.metadata(), "read the metadata of", path)?.len();
@@ -402,13 +402,13 @@ pub(crate) fn append(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Whether the error means a lack of space: a full disk, an exhausted quota or a file size limit.
 #[must_use]
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub fn is_full(error: &io::Error) -> bool {
     Exhausted::of(error).is_some_and(Exhausted::is_space)
 }
 
 /// Bytes free for this process on the file system that holds `dir`; `None` if the file system does
 /// not know its size (some FUSE and network file systems).
-pub(crate) fn free_space(dir: &Path) -> Result<Option<u64>> {
+pub fn free_space(dir: &Path) -> Result<Option<u64>> {
     let stat = nix::sys::statvfs::statvfs(dir).map_err(io::Error::from);
     let stat = context(stat, "ask for the free space of", dir)?;
     let known = stat.blocks() > 0;
@@ -418,7 +418,7 @@ pub(crate) fn free_space(dir: &Path) -> Result<Option<u64>> {
 /// Free inodes on the file system that holds `dir`; `None` if only its space limits the number of
 /// files, if it has no free space, or if it cannot be queried.
 #[must_use]
-pub(crate) fn free_inodes(dir: &Path) -> Option<u64> {
+pub fn free_inodes(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;
     let free = (stat.blocks_available(), stat.files_available());
     limited_inodes(stat.files(), free)

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// State shared by the threads that wait for space and the threads that ask why they wait.
 #[derive(Debug, Default)]
-pub(crate) struct EnospcRetry {
+pub struct EnospcRetry {
     state: Mutex<RetryState>,
     changed: Condvar,
 }
@@ -44,34 +44,34 @@ struct RetryState {
 impl EnospcRetry {
     /// Makes the retry state of the Raft log, in which only threads that have called
     /// [`register_thread`](Self::register_thread) wait.
-    pub(crate) fn for_log() -> Self {
+    pub fn for_log() -> Self {
         let retry = Self::default();
         retry.state.lock().threads = Some(Vec::new());
         retry
     }
 
     /// From now on, the calling thread waits for space when the disk is full.
-    pub(crate) fn register_thread(&self) {
+    pub fn register_thread(&self) {
         let mut state = self.state.lock();
         let threads = state.threads.get_or_insert_default();
         threads.push(std::thread::current().id());
     }
 
     /// Ends all waiting: a write that lacks space then fails.
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         self.state.lock().ended = true;
         self.changed.notify_all();
     }
 
     /// Why a thread is waiting, if one is.
-    pub(crate) fn reason(&self) -> Option<String> {
+    pub fn reason(&self) -> Option<String> {
         self.state.lock().reason.clone()
     }
 
     /// Repeats `work` while it fails for lack of space. `exhausted` returns the kind of space that ran out,
     /// or `None` for any other error. There is no retry after [`end`](Self::end), or in a thread that is
     /// not allowed to wait.
-    pub(crate) fn retry<T, E: Error + 'static>(
+    pub fn retry<T, E: Error + 'static>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
         exhausted: impl Fn(&E) -> Option<Exhausted>,

@@ -208,7 +208,7 @@ impl LockedDir {
 }
 
 /// Fails as [`LockedDir::take`] would if another process uses `dir`, but changes nothing.
-pub(crate) fn require_unused(dir: &DataDir) -> Result<(), LockError> {
+pub fn require_unused(dir: &DataDir) -> Result<(), LockError> {
     exclude_legacy_node(dir)?;
     match durable::open(&dir.lock()) {
         Ok(file) if !share(&file) => Err(held_by_owner_of(&file, dir)),
@@ -273,7 +273,7 @@ fn owner(file: &File) -> Option<String> {
 ///
 /// # Errors
 /// When the file system has no locks, or `file` is not open for the access that `kind` needs.
-pub(crate) fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
+pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
     match fcntl(file, FcntlArg::F_OFD_SETLK(&range(kind, bytes)?)) {
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
         locked => Ok(locked.map(|_| true)?),
@@ -281,7 +281,7 @@ pub(crate) fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Resul
 }
 
 /// The argument of `fcntl(2)` for a byte-range lock.
-pub(crate) fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
+pub fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
     Ok(flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,
         l_whence: i16::try_from(SEEK_SET).map_err(io::Error::other)?,
@@ -345,7 +345,7 @@ mod tests {
     fn a_user_who_may_not_write_opens_the_lock_file_read_only_or_gets_a_permission_error() {
         use std::os::unix::fs::PermissionsExt as _;
 
-        use crate::config::tests::unprivileged;
+        use common::unprivileged;
 
         let dir = tempfile::tempdir().unwrap();
         let [there, missing] = ["there", "missing"].map(|name| dir.path().join(name));

@@ -33,23 +33,23 @@
 //! - Without file leases, a compaction misses a program that has opened the database but not read it yet, if
 //!   the node cannot see that process.
 
-pub(crate) mod attributes_and_quota;
-pub(crate) mod directory_handle;
-pub(crate) mod durable;
-pub(crate) mod enospc_retry;
-pub(crate) mod lock;
-pub(crate) mod names;
-pub(crate) mod open_elsewhere;
-pub(crate) mod page_cache;
-pub(crate) mod privacy;
-pub(crate) mod reserve;
-pub(crate) mod same_file;
-pub(crate) mod shell_quote;
-pub(crate) mod temporary_file;
+pub mod attributes_and_quota;
+pub mod directory_handle;
+pub mod durable;
+pub mod enospc_retry;
+pub mod lock;
+pub mod names;
+pub mod open_elsewhere;
+pub mod page_cache;
+pub mod privacy;
+pub mod reserve;
+pub mod same_file;
+pub mod shell_quote;
+pub mod temporary_file;
 
 /// The space that optional files, such as the file of a sort, must leave free on a volume. The reserve of a
 /// node is derived from this figure (`store::disk_reserve`).
-pub(crate) const RESERVE_BYTES: u64 = 64 << 20;
+pub const RESERVE_BYTES: u64 = 64 << 20;
 /// If this much space is free in addition to what a migration asks for, the node accepts writes after the
 /// migration, on a volume of any size.
-pub(crate) const ROOM_FOR_WRITES_BYTES: u64 = 100 << 20;
+pub const ROOM_FOR_WRITES_BYTES: u64 = 100 << 20;

@@ -30,11 +30,11 @@ const APPLIED_FILE: &str = "state-machine.db.applied";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
 /// The write-ahead log of the Raft log. It is removed when the Raft log is closed cleanly.
-pub(crate) const RAFT_LOG_WAL: &str = "raft-log.journal";
+pub const RAFT_LOG_WAL: &str = "raft-log.journal";
 /// The Raft log of a legacy node on SQLite. It is a redb file all the same.
-pub(crate) const LEGACY_SQLITE_LOG: &str = "raft-log.db";
+pub const LEGACY_SQLITE_LOG: &str = "raft-log.db";
 /// The file in which a legacy node keeps its ID, whatever its backend.
-pub(crate) const LEGACY_METADATA: &str = "metadata.redb";
+pub const LEGACY_METADATA: &str = "metadata.redb";
 /// The data-directory lock; never unlinked.
 pub const LOCK: &str = "aspen.lock";
 /// One JSON line for each migration that was completed.
@@ -45,24 +45,24 @@ pub(crate) const RECOVERIES: &str = "recoveries.jsonl";
 pub(crate) const RESTORING: &str = "restore-unfinished";
 /// Exists while the configuration file still names the old backend, because the migration could not rewrite
 /// the configuration file.
-pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
+pub const CONFIG_PENDING: &str = "configuration-pending";
 /// Records that the node has run with both `http.insecure` and a token for keys. While this file exists,
 /// removing the last token does not open the keys to everyone, unless `http.open_keys` is set.
-pub(crate) const KEYS_CLOSED: &str = "keys-closed";
+pub const KEYS_CLOSED: &str = "keys-closed";
 /// Exists while the state machine lacks the writes since a live migration began.
 const LIVE_UNFINISHED: &str = "live-migration-unfinished";
 /// Made by the operator: the node may start with an empty state machine, even if it finds signs of earlier
 /// data.
-pub(crate) const START_EMPTY: &str = "start-empty";
+pub const START_EMPTY: &str = "start-empty";
 
 /// The beginning of the name of a directory with the files that a procedure has replaced.
-pub(crate) const SET_ASIDE: &str = "set-aside";
+pub const SET_ASIDE: &str = "set-aside";
 
 /// A SQLite file with the last snapshot that an in-memory state machine received.
 pub(crate) const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
 
 /// The text between a file's name and the time stamp of its backup.
-pub(crate) const BACKUP_INFIX: &str = ".backup-";
+pub const BACKUP_INFIX: &str = ".backup-";
 
 /// A data directory and the paths in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,8 @@ impl DataDir {
     }
 
     /// The same directory, for messages that must be true in any working directory.
-    pub(crate) fn absolute(&self) -> Self {
+    #[doc(hidden)]
+    pub fn absolute(&self) -> Self {
         Self(std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone()))
     }
 
@@ -111,12 +112,14 @@ impl DataDir {
     }
 
     /// See [`LEGACY_SQLITE_LOG`].
-    pub(crate) fn legacy_sqlite_log(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn legacy_sqlite_log(&self) -> PathBuf {
         self.0.join(LEGACY_SQLITE_LOG)
     }
 
     /// See [`LEGACY_METADATA`].
-    pub(crate) fn legacy_metadata(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn legacy_metadata(&self) -> PathBuf {
         self.0.join(LEGACY_METADATA)
     }
 
@@ -145,17 +148,20 @@ impl DataDir {
     }
 
     /// See [`START_EMPTY`].
-    pub(crate) fn start_empty(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn start_empty(&self) -> PathBuf {
         self.0.join(START_EMPTY)
     }
 
     /// Exists while the state machine lacks the writes since a live migration began.
-    pub(crate) fn live_migration_unfinished(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn live_migration_unfinished(&self) -> PathBuf {
         self.0.join(LIVE_UNFINISHED)
     }
 
     /// The state machine of each backend, and the Raft log.
-    pub(crate) fn data_files(&self) -> [PathBuf; 4] {
+    #[doc(hidden)]
+    pub fn data_files(&self) -> [PathBuf; 4] {
         [
             self.sqlite(),
             self.redb(),
@@ -174,14 +180,14 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Whether `path` has the file name of one of `files`.
-pub(crate) fn is_among(path: &Path, files: &[PathBuf]) -> bool {
+pub fn is_among(path: &Path, files: &[PathBuf]) -> bool {
     files.iter().any(|it| it.file_name() == path.file_name())
 }
 
 /// Whether `name` is the name of a state machine or a Raft log, of their backups or temporary files, or of
 /// a history or a marker that describes them. The lock, `keys-closed` and a legacy node's `metadata.redb`
 /// do not count.
-pub(crate) fn is_data_file(name: &str) -> bool {
+pub fn is_data_file(name: &str) -> bool {
     let is_note = [
         HISTORY,
         RECOVERIES,
@@ -209,7 +215,7 @@ pub fn parent(path: &Path) -> &Path {
 
 /// The write-ahead log of the Raft log `log`, beside it.
 #[must_use]
-pub(crate) fn raft_log_wal(log: &Path) -> PathBuf {
+pub fn raft_log_wal(log: &Path) -> PathBuf {
     log.with_file_name(RAFT_LOG_WAL)
 }
 
@@ -222,7 +228,7 @@ pub fn sqlite_companions(database: &Path) -> [PathBuf; 3] {
 }
 
 /// See [`APPLIED_FILE`].
-pub(crate) fn applied_file(database: &Path) -> PathBuf {
+pub fn applied_file(database: &Path) -> PathBuf {
     database.with_file_name(APPLIED_FILE)
 }
 
@@ -260,7 +266,8 @@ impl DataDir {
     /// Where a database without page checksums is copied to add them. The copy and the old database then
     /// exchange their names, so the old database has this name until it becomes a backup. A start must not
     /// remove that file, so the name does not end in [`TEMPORARY`].
-    pub(crate) fn exchange_path(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn exchange_path(&self) -> PathBuf {
         with_suffix(&self.sqlite(), ".aspen-exchange")
     }
 
@@ -271,7 +278,8 @@ impl DataDir {
     }
 
     /// Where a live migration keeps the writes that are applied before the SQLite copy takes over.
-    pub(crate) fn changes_path(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn changes_path(&self) -> PathBuf {
         temporary(&self.0.join("changes.db"))
     }
 
@@ -298,6 +306,6 @@ impl DataDir {
 
 /// The temporary name of a backup of `path`, while the backup is being made.
 #[must_use]
-pub(crate) fn temporary_backup(path: &Path) -> PathBuf {
+pub fn temporary_backup(path: &Path) -> PathBuf {
     temporary(&with_suffix(path, ".backup"))
 }

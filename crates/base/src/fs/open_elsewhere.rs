@@ -18,7 +18,7 @@ const F_SETSIG: c_int = 10;
 /// False if this process may not take a lease: the file is another user's, or the file system has
 /// no leases. Also false on a network file system, which refuses leases for other reasons, too.
 #[must_use]
-pub(crate) fn is_open_elsewhere(file: &File) -> bool {
+pub fn is_open_elsewhere(file: &File) -> bool {
     match set_lease(file, F_WRLCK) {
         Ok(()) => set_lease(file, F_UNLCK).is_err(),
         Err(error) => error == Errno::EAGAIN && !is_on_network_fs(file),

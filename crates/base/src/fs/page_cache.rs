@@ -28,14 +28,14 @@ const PIECE_BYTES: usize = 2 << 20;
 
 /// Opens `path` for reads that bypass the page cache. `None` if that fails, for example because the file
 /// system has no direct I/O.
-pub(crate) fn open_direct(path: &Path) -> Option<File> {
+pub fn open_direct(path: &Path) -> Option<File> {
     let entry = DirectoryEntry::of(path).ok()?;
     entry.open(OFlag::O_RDONLY | OFlag::O_DIRECT).ok()
 }
 
 /// Whether the kernel has cached the byte at `offset`; false if the file system cannot tell. This uses
 /// `preadv2`, which systemd's `@system-service` filter allows, unlike `mincore`.
-pub(crate) fn is_cached(file: &File, offset: u64) -> bool {
+pub fn is_cached(file: &File, offset: u64) -> bool {
     let mut byte = [0];
     let buffers = &mut [IoSliceMut::new(&mut byte)];
     preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(1)
@@ -44,7 +44,7 @@ pub(crate) fn is_cached(file: &File, offset: u64) -> bool {
 /// Drops from the page cache each piece that differs from the disk, or that the disk cannot read. Returns
 /// whether there was such a piece. `cached` and `direct` are the same file, opened normally and with
 /// [`open_direct`]. `stopped` is called before each piece.
-pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> bool) -> bool {
+pub fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> bool) -> bool {
     let mut buffer = vec![0; PIECE_BYTES + ALIGNMENT];
     let start = buffer.as_ptr().align_offset(ALIGNMENT);
     let on_disk = &mut buffer[start..start + PIECE_BYTES];

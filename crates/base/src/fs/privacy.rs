@@ -21,7 +21,7 @@ const STICKY: u32 = 0o1000;
 ///
 /// This process must not have a SQLite database open in `dir`: this function opens files, and closing any
 /// descriptor of a file releases the process's POSIX locks on that file.
-pub(crate) fn close_data_dir(dir: &DataDir) -> Vec<PathBuf> {
+pub fn close_data_dir(dir: &DataDir) -> Vec<PathBuf> {
     let mut files = entries(dir.path());
     let is_dir = |path: &&PathBuf| durable::metadata(path).is_ok_and(|it| it.is_dir());
     let below = Vec::from_iter(files.iter().filter(is_dir).flat_map(|dir| entries(dir)));
@@ -35,7 +35,7 @@ pub(crate) fn close_data_dir(dir: &DataDir) -> Vec<PathBuf> {
 
 /// Restricts the file that `path` leads to, so that only its owner and its group can access it. The node or
 /// `aspenctl` may read the file through the group. Returns false if every user can still access the file.
-pub(crate) fn close_to_others(path: &Path) -> bool {
+pub fn close_to_others(path: &Path) -> bool {
     durable::follow(path).map_or(true, |file| close(&file, OTHERS))
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn close_open_file(file: &File) -> io::Result<()> {
 /// For root: gives a world-readable file to the node's `group`, and takes away the access of other users. A
 /// symbolic link is not followed. A file stays as it is if it has several hard links, or if its group is
 /// neither root's nor `group`.
-pub(crate) fn leave_to_group(path: &Path, group: u32) -> io::Result<()> {
+pub fn leave_to_group(path: &Path, group: u32) -> io::Result<()> {
     let file = durable::open(path)?;
     let found = file.metadata()?;
     let is_read_by_all = found.mode() & 0o044 == 0o044;

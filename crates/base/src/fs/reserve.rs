@@ -12,11 +12,11 @@ use super::RESERVE_BYTES;
 /// as much as ext4 reserves.
 const DIVISOR: u64 = 20;
 /// The smallest `unit`. The reserve then has room for the largest batch of deletes.
-pub(crate) const MIN_UNIT_BYTES: u64 = 4 << 20;
+pub const MIN_UNIT_BYTES: u64 = 4 << 20;
 
 /// The free bytes and the size of the file system that holds `dir`; `None` if the file system cannot be
 /// queried or does not know its size.
-pub(crate) fn volume(dir: &Path) -> Option<(u64, u64)> {
+pub fn volume(dir: &Path) -> Option<(u64, u64)> {
     let stat = statvfs(dir).ok().filter(|stat| stat.blocks() > 0)?;
     let block = stat.fragment_size();
     Some((stat.blocks_available() * block, stat.blocks() * block))
@@ -24,12 +24,12 @@ pub(crate) fn volume(dir: &Path) -> Option<(u64, u64)> {
 
 /// The unit in which the reserve is measured on a volume of `size` bytes: 2.5 % of the volume, but at least
 /// 4 MiB and at most 32 MiB.
-pub(crate) fn unit(size: u64) -> u64 {
+pub fn unit(size: u64) -> u64 {
     (RESERVE_BYTES.min(size / DIVISOR) / 2).max(MIN_UNIT_BYTES)
 }
 
 /// A warning if a node in `dir` would refuse writes once `bytes` more are in use there.
-pub(crate) fn warning_after(dir: &Path, bytes: u64) -> Option<String> {
+pub fn warning_after(dir: &Path, bytes: u64) -> Option<String> {
     let (free, size) = volume(dir)?;
     // A new node reserves three units. On a large volume, half a unit more covers the Raft log's
     // write-ahead log.

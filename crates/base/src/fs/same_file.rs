@@ -21,7 +21,7 @@ type Inode = (u64, u64);
 
 /// An open file, and its metadata when it was examined.
 #[derive(Debug)]
-pub(crate) struct ExaminedFile {
+pub struct ExaminedFile {
     file: File,
     inode: Inode,
     length: u64,
@@ -30,7 +30,7 @@ pub(crate) struct ExaminedFile {
 
 impl ExaminedFile {
     /// Keeps `file` open, and records its current metadata.
-    pub(crate) fn new(file: File) -> io::Result<Self> {
+    pub fn new(file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Self {
             file,
@@ -42,7 +42,7 @@ impl ExaminedFile {
 
     /// The open file.
     #[must_use]
-    pub(crate) fn file(&self) -> &File {
+    pub fn file(&self) -> &File {
         &self.file
     }
 
@@ -50,12 +50,12 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When the metadata of `path` cannot be read. A missing `path` is not an error.
-    pub(crate) fn is_at(&self, path: &Path) -> io::Result<bool> {
+    pub fn is_at(&self, path: &Path) -> io::Result<bool> {
         durable::is_name_of(path, &self.file)
     }
 
     /// Whether the file's length and modification time are the same as when it was examined.
-    pub(crate) fn is_unchanged(&self) -> io::Result<bool> {
+    pub fn is_unchanged(&self) -> io::Result<bool> {
         let metadata = self.file.metadata()?;
         let now = (metadata.len(), (metadata.mtime(), metadata.mtime_nsec()));
         Ok(now == (self.length, self.modified))
@@ -63,12 +63,12 @@ impl ExaminedFile {
 
     /// Whether both are the same file, under whatever names.
     #[must_use]
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same(&self, other: &Self) -> bool {
         self.inode == other.inode
     }
 
     /// The file's number of hard links.
-    pub(crate) fn link_count(&self) -> io::Result<u64> {
+    pub fn link_count(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.nlink())
     }
 
@@ -78,7 +78,7 @@ impl ExaminedFile {
     /// # Errors
     /// When `to` exists, the file system has no hard links, or this user may
     /// not link the file.
-    pub(crate) fn link(&self, to: &Path) -> Result<(), DurableError> {
+    pub fn link(&self, to: &Path) -> Result<(), DurableError> {
         crash_point("link", to);
         let linked = DirectoryEntry::of(to).and_then(|to| to.link_to(&self.file));
         context(linked, "link", to)
@@ -91,7 +91,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When it belongs to another user, or the directory cannot be read.
-    pub(crate) fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
+    pub fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
         let metadata = context(self.file.metadata(), "read the metadata of", path)?;
         if metadata.mode() & 0o077 == 0 {
             return Ok(());
@@ -114,7 +114,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When `from` does not exist, `to` exists, or the file system refuses.
-    pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
+    pub fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
         durable::rename_new(from, to)?;
         if context(self.is_at(to), "read the metadata of", to)? {
             return Ok(true);
@@ -126,7 +126,7 @@ impl ExaminedFile {
     /// Replaces this file at `path` with the file `new`. This file then has the name `new`, or no
     /// name if the file system cannot exchange names. False if `path` leads to another file, which
     /// keeps that name.
-    pub(crate) fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+    pub fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         if !context(self.is_at(path), "read the metadata of", path)? {
             return Ok(false);
         }
@@ -148,7 +148,7 @@ impl ExaminedFile {
 
     /// Replaces this file at `path` with the file `new`, and unlinks this file. Durable after
     /// [`durable::fsync_parent`]. False if `path` leads to another file, which keeps that name.
-    pub(crate) fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+    pub fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         let replaced = self.replace(path, new)?;
         if replaced {
             // `new` is a temporary name: if this call fails, the next start removes the file.
@@ -217,7 +217,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// As [`Self::replace_content`], or when `on_progress` says to stop.
-    pub(crate) fn break_hard_link(
+    pub fn break_hard_link(
         path: &Path,
         temporary: &Path,
         on_progress: &mut dyn FnMut(u64) -> io::Result<()>,

@@ -9,18 +9,18 @@ use super::durable::parent;
 
 /// Copies a file as `cp` does, but follows no symbolic link at the source or the target: root may
 /// run it in the directory of another user, who may have put a link there.
-pub(crate) const COPY: &str = "cp -PT --remove-destination";
+pub const COPY: &str = "cp -PT --remove-destination";
 
 /// `path` as one word of a command line. Bytes that are not UTF-8 are replaced, so such a path
 /// cannot be pasted.
 #[must_use]
-pub(crate) fn path(path: &Path) -> String {
+pub fn path(path: &Path) -> String {
     String::from_utf8_lossy(&path_bytes(path)).into_owned()
 }
 
 /// Like [`path()`], but keeps bytes that are not UTF-8. Use it for a command that Aspen runs.
 #[must_use]
-pub(crate) fn path_bytes(path: &Path) -> Vec<u8> {
+pub fn path_bytes(path: &Path) -> Vec<u8> {
     let bytes = path.as_os_str().as_bytes();
     let bytes = if bytes.starts_with(b"-") {
         // A program would take a path that begins with `-` for an option.
@@ -34,7 +34,7 @@ pub(crate) fn path_bytes(path: &Path) -> Vec<u8> {
 
 /// The command that removes `paths`.
 #[must_use]
-pub(crate) fn remove(paths: &[PathBuf]) -> String {
+pub fn remove(paths: &[PathBuf]) -> String {
     let words: Vec<_> = paths.iter().map(|path| self::path(path)).collect();
     format!("rm -f {}", words.join(" "))
 }
@@ -43,7 +43,7 @@ pub(crate) fn remove(paths: &[PathBuf]) -> String {
 /// of the directory. Running it as root would be unsafe: SQLite's shell follows links, and removes
 /// any file that a forged rollback journal names.
 #[must_use]
-pub(crate) fn sqlite3(database: &Path) -> String {
+pub fn sqlite3(database: &Path) -> String {
     let command = format!("sqlite3 {}", path(database));
     let dir = open_directory(parent(database)).and_then(|dir| dir.metadata());
     match dir.map(|dir| (dir.uid(), dir.gid())) {
@@ -62,7 +62,7 @@ pub fn word(text: &str) -> String {
 }
 
 /// The command that repairs the node whose data is in `dir`.
-pub(crate) fn repair(dir: &Path) -> String {
+pub fn repair(dir: &Path) -> String {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     format!("aspenctl repair --data-dir {}", path(&dir))
 }

@@ -14,15 +14,15 @@ use super::durable::{self, DurableError};
 use super::{attributes_and_quota, names};
 
 /// A file under its reserved name. Dropping this value removes the file, unless it has been renamed.
-pub(crate) struct TemporaryFile {
+pub struct TemporaryFile {
     /// The reserved name.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// The open file, which holds the lock and identifies the inode that is to be renamed.
-    pub(crate) file: File,
+    pub file: File,
 }
 
 #[derive(Debug)]
-pub(crate) enum TemporaryError {
+pub enum TemporaryError {
     /// Another program is making a file of this reserved name.
     InUse(PathBuf),
     Failed(DurableError),
@@ -30,7 +30,7 @@ pub(crate) enum TemporaryError {
 
 impl TemporaryFile {
     /// Makes an empty file under the reserved name for `target`. A leftover of that name is removed first.
-    pub(crate) fn create(target: &Path) -> Result<Self, TemporaryError> {
+    pub fn create(target: &Path) -> Result<Self, TemporaryError> {
         let path = names::temporary(target);
         remove_leftover(&path)?;
         let temporary = match durable::create_new(&path) {
@@ -47,7 +47,7 @@ impl TemporaryFile {
     /// Locks the file. Fails if another program has mistaken the file for a leftover, and has locked or
     /// removed it. Call this before the rename, and after redb had the file open: redb takes the same lock
     /// and releases it.
-    pub(crate) fn lock_and_check_name(&self) -> Result<(), TemporaryError> {
+    pub fn lock_and_check_name(&self) -> Result<(), TemporaryError> {
         if !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
             Ok(())
         } else {
@@ -70,7 +70,7 @@ impl Drop for TemporaryFile {
 }
 
 /// Removes the file with the reserved name `path`, unless the process that makes the file still runs.
-pub(crate) fn remove_leftover(path: &Path) -> Result<(), TemporaryError> {
+pub fn remove_leftover(path: &Path) -> Result<(), TemporaryError> {
     match &durable::open_to_write(path) {
         Ok(file) if is_held(file, fs2::FileExt::try_lock_exclusive) => {
             Err(TemporaryError::InUse(path.to_owned()))

@@ -25,7 +25,7 @@ pub(crate) fn to_listen_on(text: &str) -> Result<SocketAddr, ParseError> {
 }
 
 /// The `HOST:PORT` of a node, which may be written as a URL.
-pub(crate) fn to_connect_to(text: &str) -> Result<&str, ParseError> {
+pub fn to_connect_to(text: &str) -> Result<&str, ParseError> {
     let address = without_scheme(text, &["http", "https", "tcp"]);
     is_address(address)
         .then_some(address)
@@ -33,7 +33,7 @@ pub(crate) fn to_connect_to(text: &str) -> Result<&str, ParseError> {
 }
 
 /// Parses the address of a node on the command line.
-pub(crate) fn of_peer(text: &str) -> Result<String, String> {
+pub fn of_peer(text: &str) -> Result<String, String> {
     let expected = "a host and a port that other nodes reach, such as 10.0.0.1:7000";
     let address = visible(bare(text)).and_then(to_connect_to);
     let address =
@@ -43,7 +43,7 @@ pub(crate) fn of_peer(text: &str) -> Result<String, String> {
 
 /// The `HOST:PORT` of an API that is named by its host, its port or both, and whether the host is
 /// this machine.
-pub(crate) fn of_api(text: &str) -> Result<(String, bool), ParseError> {
+pub fn of_api(text: &str) -> Result<(String, bool), ParseError> {
     let text = text.trim_end_matches('/');
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !text.ends_with(']') => (host, port.parse()),
@@ -62,7 +62,7 @@ pub(crate) fn of_api(text: &str) -> Result<(String, bool), ParseError> {
 }
 
 /// The addresses in a list, which commas, semicolons or white space separate.
-pub(crate) fn split_list(text: &str) -> Vec<&str> {
+pub fn split_list(text: &str) -> Vec<&str> {
     let parts = bare(text).split(|c: char| c == ',' || c == ';' || c.is_whitespace());
     parts.map(bare).filter(|part| !part.is_empty()).collect()
 }
@@ -78,7 +78,7 @@ fn without_scheme<'a>(text: &'a str, schemes: &[&str]) -> &'a str {
 
 /// Whether `text` is `HOST:PORT`, with a host name or an IP address. Port 0 and addresses such as
 /// `0.0.0.0` are refused, because nobody can connect to them.
-pub(crate) fn is_address(text: &str) -> bool {
+pub fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() != 0 && !address.ip().is_unspecified();
     }

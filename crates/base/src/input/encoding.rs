@@ -34,7 +34,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, NotText> {
 /// A PEM file as its parser needs it: UTF-8, with nothing around the lines. Where two files were
 /// joined, a byte order mark may be in the middle, and the parser would skip the section behind it.
 /// Bytes that are no text do no harm: the parser ignores them between sections, and refuses them inside.
-pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
+pub fn pem(bytes: &[u8]) -> Vec<u8> {
     let (text, ..) = UTF_8.decode(bytes);
     let text = text.replace("----------BEGIN", "-----\n-----BEGIN");
     let lines = text.split(['\n', '\r', '\u{feff}']).map(words::trim);
@@ -44,7 +44,7 @@ pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
 
 /// Reads `file` as UTF-8 without a byte order mark. What is no text in the file's encoding becomes a byte
 /// that is not valid UTF-8, so that the caller can say where it is. U+FFFD would pass for text.
-pub(crate) fn as_utf8(file: impl Read) -> impl BufRead {
+pub fn as_utf8(file: impl Read) -> impl BufRead {
     BufReader::new(Utf8Reader {
         file: BufReader::new(file),
         decoder: Some(UTF_8.new_decoder()),
@@ -83,8 +83,8 @@ impl<R: Read> Read for Utf8Reader<R> {
 }
 
 /// `text` in each encoding of Unicode, with a byte order mark.
-#[cfg(test)]
-pub(crate) fn as_windows_saves(text: &str) -> [Vec<u8>; 3] {
+#[cfg(any(test, feature = "testing"))]
+pub fn as_windows_saves(text: &str) -> [Vec<u8>; 3] {
     let text = format!("\u{feff}{text}");
     [
         text.encode_utf16().flat_map(u16::to_le_bytes).collect(),

@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 const KEPT_CHARS: usize = 700;
 
 /// The text of `message`, without its middle if it is long. The whole text is never copied.
-pub(crate) fn excerpt(message: impl fmt::Display) -> String {
+pub fn excerpt(message: impl fmt::Display) -> String {
     let mut ends = Ends::default();
     // `Ends` does not fail.
     let _ = write!(ends, "{message}");

@@ -6,7 +6,7 @@ use std::fmt;
 /// copied from a web page, or from Windows line ends. A path with such a character names the wrong
 /// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Invisible {
+pub struct Invisible {
     character: char,
     /// "begins with", "contains" or "ends in".
     place: &'static str,
@@ -14,7 +14,7 @@ pub(crate) struct Invisible {
 
 impl Invisible {
     /// The first invisible character in `text`. A plain space counts only at the start or the end.
-    pub(crate) fn find(text: &str) -> Option<Self> {
+    pub fn find(text: &str) -> Option<Self> {
         let last = text.chars().count().saturating_sub(1);
         let mut all = text.chars().enumerate();
         let (at, character) =

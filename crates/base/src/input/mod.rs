@@ -15,12 +15,12 @@
 //! - [`excerpt`]: shortens a message that quotes a long input.
 //! - [`secret`]: reads tokens and secrets, and warns of placeholders.
 
-pub(crate) mod address;
-pub(crate) mod encoding;
-pub(crate) mod excerpt;
-pub(crate) mod invisible;
-pub(crate) mod path;
-pub(crate) mod quantity;
-pub(crate) mod secret;
-pub(crate) mod standard_stream;
-pub(crate) mod words;
+pub mod address;
+pub mod encoding;
+pub mod excerpt;
+pub mod invisible;
+pub mod path;
+pub mod quantity;
+pub mod secret;
+pub mod standard_stream;
+pub mod words;

@@ -103,6 +103,6 @@ pub(crate) fn of_option(given: OsString) -> Result<PathBuf, String> {
 /// Parses a path on the command line. Expands `~/`, and refuses a path that looks like a mistake,
 /// such as one with an invisible character in it.
 #[must_use]
-pub(crate) fn visible_path() -> impl TypedValueParser<Value = PathBuf> {
+pub fn visible_path() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(of_option)
 }

@@ -98,7 +98,7 @@ fn nanoseconds(mut text: &str) -> Option<u128> {
 }
 
 /// Parses a time on the command line.
-pub(crate) fn seconds(text: &str) -> Result<u64, String> {
+pub fn seconds(text: &str) -> Result<u64, String> {
     let expected = "seconds, or a time such as 90s or 5min";
     duration(bare(text), Duration::from_secs(1))
         .map_err(|parse_error| parse_error.message(&format!("{text:?}"), expected))

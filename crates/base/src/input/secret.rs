@@ -21,7 +21,7 @@ const PLACEHOLDERS: [&str; 5] = [
 ];
 
 /// The text of a secret's file, trimmed.
-pub(crate) fn read(file: impl Read) -> io::Result<String> {
+pub fn read(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE).read_to_end(&mut bytes)?;
     let text = encoding::decode(&bytes)

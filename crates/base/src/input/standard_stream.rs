@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 
 /// Whether `path`, which is to be read, means standard input.
-pub(crate) fn is_input(path: &Path) -> bool {
+pub fn is_input(path: &Path) -> bool {
     path.as_os_str() == "-" || path == Path::new("/dev/stdin")
 }
 
 /// The file to open for reading `path`.
-pub(crate) fn or_standard_input(path: &Path) -> &Path {
+pub fn or_standard_input(path: &Path) -> &Path {
     if is_input(path) {
         Path::new("/dev/stdin")
     } else {
@@ -18,12 +18,12 @@ pub(crate) fn or_standard_input(path: &Path) -> &Path {
 }
 
 /// Whether `path`, which is to be written, means standard output.
-pub(crate) fn is_output(path: &Path) -> bool {
+pub fn is_output(path: &Path) -> bool {
     path.as_os_str() == "-" || path == Path::new("/dev/stdout")
 }
 
 /// For the parser of an option whose path cannot be a stream.
-pub(crate) fn refuse(path: PathBuf) -> Result<PathBuf, &'static str> {
+pub fn refuse(path: PathBuf) -> Result<PathBuf, &'static str> {
     if is_input(&path) || is_output(&path) {
         Err("this must be a path on a disk, not standard input or output (./- is a name)")
     } else {

@@ -9,7 +9,7 @@ pub(super) const QUOTES: [(char, char); 5] =
 
 /// Why a text is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ParseError {
+pub enum ParseError {
     /// A description of the valid values says all.
     Invalid,
     /// A clause that follows "which" in a message.
@@ -22,7 +22,7 @@ impl ParseError {
     }
 
     /// A message that begins with `found`, the text as it may be shown.
-    pub(crate) fn message(&self, found: &str, expected: &str) -> String {
+    pub fn message(&self, found: &str, expected: &str) -> String {
         match self {
             Self::Invalid => format!("found {found}, expected {expected}"),
             Self::Because(cause) => format!("found {found}, which {cause}; expected {expected}"),
@@ -53,7 +53,7 @@ pub(crate) fn unquoted(text: &str) -> &str {
 }
 
 /// Refuses an invisible character, which nobody could find in a message about something else.
-pub(crate) fn visible(text: &str) -> Result<&str, ParseError> {
+pub fn visible(text: &str) -> Result<&str, ParseError> {
     match Invisible::find(text) {
         Some(invisible) => Err(ParseError::Because(invisible.to_string())),
         None => Ok(text),
@@ -61,7 +61,7 @@ pub(crate) fn visible(text: &str) -> Result<&str, ParseError> {
 }
 
 /// The value in `text`, for kinds of values that have neither quotes nor comments in them.
-pub(crate) fn bare(text: &str) -> &str {
+pub fn bare(text: &str) -> &str {
     without_comment(unquoted(text))
 }
 

@@ -17,15 +17,15 @@ use super::expiry::Expiry;
 use super::raft_metadata::{CLUSTER, FEATURE_LEVEL, LAST_MEMBERSHIP, LogId};
 
 /// Key of the row checksum in the state machine's metadata table.
-pub(crate) const CHECKSUM: &str = "aspen_checksum";
+pub const CHECKSUM: &str = "aspen_checksum";
 /// The defect that is reported if the rows do not add up to the checksum. It is the only mismatch that
 /// an operator's manual edit can cause. Do not reword it: `aspenctl`, also of other releases, looks for
 /// this text in a node's recorded cause of corruption.
-pub(crate) const WRONG_ROWS: &str = "its rows do not match their checksum";
+pub const WRONG_ROWS: &str = "its rows do not match their checksum";
 
 /// The hashes of some rows, added modulo 2^128.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RowSum(u128);
+pub struct RowSum(u128);
 
 impl RowSum {
     /// The hash of one row. `table` numbers the kind of row, so that equal bytes in different tables
@@ -35,30 +35,30 @@ impl RowSum {
         Self(xxh3_128_with_seed(value, seed))
     }
 
-    pub(crate) fn pair(key: &str, value: &str) -> Self {
+    pub fn pair(key: &str, value: &str) -> Self {
         Self::pair_of_bytes(key.as_bytes(), value.as_bytes())
     }
 
-    pub(crate) fn pair_of_bytes(key: &[u8], value: &[u8]) -> Self {
+    pub fn pair_of_bytes(key: &[u8], value: &[u8]) -> Self {
         Self::of(1, key, value)
     }
 
-    pub(crate) fn expiry(key: &str, (index, ttl): Expiry) -> Self {
+    pub fn expiry(key: &str, (index, ttl): Expiry) -> Self {
         let value = u128::from(index) | (u128::from(ttl) << 64);
         Self::of(2, key, &value.to_le_bytes())
     }
 
-    pub(crate) fn idempotent(index: u64, key: &str, record: &[u8]) -> Self {
+    pub fn idempotent(index: u64, key: &str, record: &[u8]) -> Self {
         Self::of(3, key, &[&index.to_le_bytes(), record].concat())
     }
 
     /// Whether the metadata record `name` is part of the sum. The last applied entry is not: it is
     /// stored beside the sum, as the checksum's position.
-    pub(crate) fn covers(name: &str) -> bool {
+    pub fn covers(name: &str) -> bool {
         [LAST_MEMBERSHIP, CLUSTER, FEATURE_LEVEL].contains(&name)
     }
 
-    pub(crate) fn record(name: &str, record: &[u8]) -> Self {
+    pub fn record(name: &str, record: &[u8]) -> Self {
         if Self::covers(name) {
             Self::of(4, name, record)
         } else {
@@ -95,7 +95,7 @@ impl SubAssign for RowSum {
 
 /// Which rows the sum in a [`RowChecksum`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Coverage {
+pub enum Coverage {
     /// Only the changes since the file was found without a valid checksum. The sum verifies nothing
     /// until a scrub has added the other rows.
     Changes = 0,
@@ -108,15 +108,15 @@ pub(crate) enum Coverage {
 
 /// The row checksum of a state machine, as it is stored in the record [`CHECKSUM`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RowChecksum {
+pub struct RowChecksum {
     /// The last applied entry at which `sum` is valid.
-    pub(crate) position: Option<LogId>,
-    pub(crate) sum: RowSum,
-    pub(crate) coverage: Coverage,
+    pub position: Option<LogId>,
+    pub sum: RowSum,
+    pub coverage: Coverage,
 }
 
 impl RowChecksum {
-    pub(crate) fn whole(position: Option<LogId>, sum: RowSum) -> Self {
+    pub fn whole(position: Option<LogId>, sum: RowSum) -> Self {
         let coverage = Coverage::Whole;
         Self {
             position,
@@ -127,7 +127,7 @@ impl RowChecksum {
 
     /// Interprets the stored `record` for a file whose last applied entry is `position`. If the record
     /// is missing or outdated, the sum starts again at zero with [`Coverage::Changes`].
-    pub(crate) fn of(record: Option<&[u8]>, position: Option<LogId>) -> Self {
+    pub fn of(record: Option<&[u8]>, position: Option<LogId>) -> Self {
         // No program moves the last applied entry backwards within one leader's term, so that indicates
         // corruption.
         let went_back = |stored: Option<LogId>| {
@@ -149,13 +149,13 @@ impl RowChecksum {
 
     /// The position stored in `record`: the last entry applied by a program that maintains the
     /// checksum. `None` if the record is corrupt or has no position.
-    pub(crate) fn position_in(record: &[u8]) -> Option<LogId> {
+    pub fn position_in(record: &[u8]) -> Option<LogId> {
         Self::decode(record)?.position
     }
 
     /// The defect of a file whose rows add up to `found`. `None` if the sums match, or if the checksum
     /// does not cover all rows yet.
-    pub(crate) fn mismatch(&self, found: RowSum) -> Option<&'static str> {
+    pub fn mismatch(&self, found: RowSum) -> Option<&'static str> {
         match self.coverage {
             Coverage::Whole if self.sum != found => Some(WRONG_ROWS),
             Coverage::Broken => Some("its checksum or its last applied entry has changed"),
@@ -163,7 +163,7 @@ impl RowChecksum {
         }
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![self.coverage as u8];
         bytes.extend(self.sum.0.to_le_bytes());
         if let Some(id) = self.position {

@@ -31,7 +31,7 @@ pub fn feature_level() -> u32 {
 
 /// The version to use with a peer that supports the range `theirs`, if there is a common one.
 #[must_use]
-pub(crate) fn common_protocol(theirs: [u32; 2]) -> Option<u32> {
+pub fn common_protocol(theirs: [u32; 2]) -> Option<u32> {
     let ours = protocols();
     let highest = ours[1].min(theirs[1]);
     (highest >= ours[0].max(theirs[0])).then_some(highest)

@@ -21,7 +21,7 @@ pub struct RowsDigest {
     /// How many rows.
     pub rows: u64,
     /// xxh3-128 of all of them.
-    pub(crate) hash: u128,
+    pub hash: u128,
 }
 
 impl fmt::Display for RowsDigest {
@@ -32,14 +32,14 @@ impl fmt::Display for RowsDigest {
 
 /// Computes a [`RowsDigest`] row by row.
 #[derive(Default)]
-pub(crate) struct Digester {
+pub struct Digester {
     rows: u64,
     hash: Xxh3,
 }
 
 impl Digester {
     /// Adds the next row in key order.
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) {
+    pub fn row(&mut self, key: &[u8], value: &[u8]) {
         self.rows += 1;
         self.hash.update(&(key.len() as u64).to_le_bytes());
         self.hash.update(key);
@@ -48,7 +48,7 @@ impl Digester {
     }
 
     /// If a batch is long enough, adds its rows and empties it. Else does nothing.
-    pub(crate) fn drain_if_full(&mut self, batch: &mut RowBatch) {
+    pub fn drain_if_full(&mut self, batch: &mut RowBatch) {
         if batch.bytes() >= DRAIN_BYTES {
             self.batch(batch);
             batch.clear(2 * DRAIN_BYTES);
@@ -56,14 +56,14 @@ impl Digester {
     }
 
     /// Adds the rows of a batch. Its bytes are already in the form that is hashed.
-    pub(crate) fn batch(&mut self, batch: &RowBatch) {
+    pub fn batch(&mut self, batch: &RowBatch) {
         self.rows += batch.rows.len() as u64;
         self.hash.update(&batch.bytes);
     }
 
     /// The digest of all rows added so far.
     #[must_use]
-    pub(crate) fn finish(&self) -> RowsDigest {
+    pub fn finish(&self) -> RowsDigest {
         RowsDigest {
             rows: self.rows,
             hash: self.hash.digest128(),
@@ -74,7 +74,7 @@ impl Digester {
 /// Rows that are copied or hashed together. They share one buffer, in the layout that [`Digester`]
 /// hashes. Hashing the whole buffer is ten times faster than hashing each row in four small pieces.
 #[derive(Default)]
-pub(crate) struct RowBatch {
+pub struct RowBatch {
     bytes: Vec<u8>,
     /// For each row, where its key ends and where its value ends.
     rows: Vec<(usize, usize)>,
@@ -82,7 +82,7 @@ pub(crate) struct RowBatch {
 
 impl RowBatch {
     /// Appends a row; key and value are UTF-8.
-    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) {
+    pub fn push(&mut self, key: &[u8], value: &[u8]) {
         self.bytes
             .extend_from_slice(&(key.len() as u64).to_le_bytes());
         self.bytes.extend_from_slice(key);
@@ -95,7 +95,7 @@ impl RowBatch {
 
     /// The `n`-th row as UTF-8 bytes, key and value.
     #[must_use]
-    pub(crate) fn get(&self, n: usize) -> Option<(&[u8], &[u8])> {
+    pub fn get(&self, n: usize) -> Option<(&[u8], &[u8])> {
         let &(key_end, end) = self.rows.get(n)?;
         let start = n.checked_sub(1).map_or(0, |before| self.rows[before].1);
         Some((
@@ -106,25 +106,25 @@ impl RowBatch {
 
     /// How many rows it holds.
     #[must_use]
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.rows.len()
     }
 
     /// Whether it holds no row.
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
     /// Bytes of keys, values and their lengths.
     #[must_use]
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
     /// Removes all rows. Keeps at most `keep` bytes of the buffer for reuse, because one huge row
     /// may have made it much larger.
-    pub(crate) fn clear(&mut self, keep: usize) {
+    pub fn clear(&mut self, keep: usize) {
         self.rows.clear();
         self.bytes.clear();
         self.bytes.shrink_to(keep);

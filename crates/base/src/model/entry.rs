@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::raft_metadata::{self, LogId, Membership, RecordError};
 
 /// Key of the vote in the log's metadata table: a [`Vote`].
-pub(crate) const VOTE: &str = "vote";
+pub const VOTE: &str = "vote";
 /// Key of the last committed position in the log's metadata table: a [`LogId`].
-pub(crate) const COMMITTED: &str = "committed";
+pub const COMMITTED: &str = "committed";
 /// Key of the last purged position in the log's metadata table: a [`LogId`].
-pub(crate) const LAST_PURGED: &str = "last_purged_log_id";
+pub const LAST_PURGED: &str = "last_purged_log_id";
 /// Key of the mark in the Raft log's metadata table. The mark identifies the Raft log's write-ahead
 /// log, which may have entries that `raft-log.redb` lacks. After a clean close there is no mark.
-pub(crate) const WAL_MARK: &str = "aspen_journal";
+pub const WAL_MARK: &str = "aspen_journal";
 /// Key of the id of the last write-ahead log that was flushed completely. If that file is left over
 /// beside a closed Raft log, the id shows that the file is no longer needed.
-pub(crate) const WAL_FLUSHED: &str = "aspen_journal_flushed";
+pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
 /// The candidate that this node voted for, or the leader that it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Vote {
     /// The candidate or leader.
     pub node_id: u64,
     /// Whether a majority has granted the vote, so that `node_id` is the leader.
-    pub(crate) committed: bool,
+    pub committed: bool,
 }
 
 /// One entry of the log.
@@ -136,7 +136,7 @@ pub struct Transaction {
 
 impl Request {
     /// The transaction of this request, whether it is idempotent or not.
-    pub(crate) fn transaction(&self) -> Option<&Transaction> {
+    pub fn transaction(&self) -> Option<&Transaction> {
         match self {
             Change::Transaction(transaction) => Some(transaction),
             Change::Idempotent(once) => match &once.change {
@@ -150,7 +150,7 @@ impl Request {
 
 impl Transaction {
     /// Whether each key that it sets gets a TTL, as in a renewal.
-    pub(crate) fn sets_only_ttls(&self) -> bool {
+    pub fn sets_only_ttls(&self) -> bool {
         self.set.iter().all(|(_, _, ttl)| ttl.is_some())
     }
 
@@ -215,7 +215,7 @@ impl From<Plain> for Request {
 
 impl Request {
     /// Whether the request is conditional: a stored value decides whether it takes effect.
-    pub(crate) fn has_condition(&self) -> bool {
+    pub fn has_condition(&self) -> bool {
         match self {
             Self::Idempotent(once) => once.change.expects_values(),
             plain => plain.expects_values(),
@@ -223,7 +223,7 @@ impl Request {
     }
 
     /// The feature level that a cluster needs before this request may enter its log.
-    pub(crate) fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         u32::from(match self {
             Self::Idempotent(once) => matches!(once.change, Change::Transaction(_)),
             plain => matches!(plain, Self::Transaction(_) | Self::Expire { .. }),
@@ -364,11 +364,11 @@ pub struct UnmetCondition {
     /// What the key holds; `None` if it does not exist, or if `is_large`.
     pub current: Option<String>,
     /// Whether the value has more than [`MAX_CONFLICT_VALUE_BYTES`].
-    pub(crate) is_large: bool,
+    pub is_large: bool,
 }
 
 impl UnmetCondition {
-    pub(crate) fn new(key: String, mut current: Option<String>) -> Self {
+    pub fn new(key: String, mut current: Option<String>) -> Self {
         let is_large = current
             .take_if(|value| value.len() > MAX_CONFLICT_VALUE_BYTES)
             .is_some();
@@ -384,12 +384,12 @@ impl UnmetCondition {
 /// again after a crash: with values of 8 MiB, their outcomes would not fit into memory. Also, the
 /// record of an idempotent write keeps this value, and the total size of the records is limited: a
 /// few long values would evict thousands of other records.
-pub(crate) const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
+pub const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
 
 impl Outcome {
     /// The outcome of a compare-and-set that failed because the key holds `current`.
     #[must_use]
-    pub(crate) fn of_conflict(current: Option<String>) -> Self {
+    pub fn of_conflict(current: Option<String>) -> Self {
         match current {
             Some(value) if value.len() > MAX_CONFLICT_VALUE_BYTES => Self::LargeConflict,
             current => Self::Conflict { current },
@@ -417,7 +417,7 @@ impl Entry {
 
 impl Vote {
     /// The place of this vote among log IDs: after the entries of earlier leaders, and before its candidate's.
-    pub(crate) fn position(self) -> LogId {
+    pub fn position(self) -> LogId {
         LogId {
             term: self.term,
             node_id: self.node_id,

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use super::digest::{Digester, RowsDigest};
 
 /// The index of the entry that wrote a key, and the key's TTL in seconds.
-pub(crate) type Expiry = (u64, u32);
+pub type Expiry = (u64, u32);
 
 /// All keys with a TTL. They fit into memory, since every node already keeps a timer for each.
-pub(crate) type Expiries = BTreeMap<String, Expiry>;
+pub type Expiries = BTreeMap<String, Expiry>;
 
 /// The digest of all TTLs. It is `None` if no key has a TTL, so that such data compares and is stored
 /// exactly as in releases without expiry.
-pub(crate) fn digest(expiries: &Expiries) -> Option<RowsDigest> {
+pub fn digest(expiries: &Expiries) -> Option<RowsDigest> {
     let mut digester = Digester::default();
     for (key, (index, ttl)) in expiries {
         digester.row(
@@ -25,4 +25,4 @@ pub(crate) fn digest(expiries: &Expiries) -> Option<RowsDigest> {
 }
 
 /// The table that holds the TTLs, in both backends.
-pub(crate) const TABLE: &str = "aspen_expiry";
+pub const TABLE: &str = "aspen_expiry";

@@ -19,13 +19,13 @@ use super::raft_metadata::{self, RecordError};
 
 /// Maximum total bytes of all records except the oldest one. This bounds memory and snapshots even
 /// if all records are conflicts with the longest values: 15,000 of these fit.
-pub(crate) const MAX_BYTES: u64 = 64 << 20;
+pub const MAX_BYTES: u64 = 64 << 20;
 
 /// Bytes that are counted for a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// The largest record is that of an unmet condition.
-pub(crate) const MAX_RECORD_BYTES: u64 =
+pub const MAX_RECORD_BYTES: u64 =
     (RECORD_OVERHEAD_BYTES + MAX_IDEMPOTENCY_KEY_BYTES + MAX_KEY_BYTES + MAX_CONFLICT_VALUE_BYTES)
         as u64;
 
@@ -35,9 +35,9 @@ pub struct IdempotencyRecord {
     /// Identifies the request; see [`Idempotent`](super::entry::Idempotent).
     pub fingerprint: u128,
     /// How many idempotent writes there have been, this one included.
-    pub(crate) total_count: u64,
+    pub total_count: u64,
     /// Total bytes of the records of all these writes, including the records that were evicted.
-    pub(crate) total_bytes: u64,
+    pub total_bytes: u64,
     /// The outcome of the write.
     pub result: RecordedOutcome,
 }
@@ -89,7 +89,7 @@ impl IdempotencyRecord {
     }
 
     /// The outcome of a later request with this record's key. `index` is that of the record's entry.
-    pub(crate) fn replay(self, index: u64, fingerprint: u128) -> Outcome {
+    pub fn replay(self, index: u64, fingerprint: u128) -> Outcome {
         match self.result {
             _ if self.fingerprint != fingerprint => Outcome::KeyReused,
             RecordedOutcome::Applied { deleted } => Outcome::ReplayedDone { index, deleted },
@@ -137,7 +137,7 @@ impl From<&Outcome> for RecordedOutcome {
 
 /// Adds the record of one idempotent write to `digester`. `index` is the index of its entry, and
 /// records must be added in that order.
-pub(crate) fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
+pub fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
     digester.row(key.as_bytes(), &[&index.to_le_bytes(), record].concat());
 }
 

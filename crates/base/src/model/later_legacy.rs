@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use super::raft_metadata::LogId;
 
 /// Why such a file is refused.
-pub(crate) const UNSUPPORTED: &str = "an unsupported version of the legacy program wrote it, later \
+pub const UNSUPPORTED: &str = "an unsupported version of the legacy program wrote it, later \
     than that of 7 December 2025. The file is not corrupt, and was left as it is: \
     migrate/legacy-reference.md in the manual says how to import its keys";
 
 /// The tables and indexes that the later versions added to a SQLite state machine.
-pub(crate) const SCHEMA_OBJECTS: [&str; 4] = [
+pub const SCHEMA_OBJECTS: [&str; 4] = [
     "vault_metadata",
     "vault_access_log",
     "idx_kv_prefix",
@@ -30,7 +30,7 @@ const SHARED_REQUESTS: u32 = 3;
 const IROH_MEMBER_BYTES: u64 = 8 + 32 + 8;
 
 /// Whether an entry of a legacy Raft log is of a later version.
-pub(crate) fn is_entry(bytes: &[u8]) -> bool {
+pub fn is_entry(bytes: &[u8]) -> bool {
     let mut rest = bytes;
     match bincode::deserialize_from::<_, (LogId, u32)>(&mut rest) {
         Ok((_, REQUEST)) => bincode::deserialize(rest).is_ok_and(|it: u32| it >= SHARED_REQUESTS),
@@ -40,7 +40,7 @@ pub(crate) fn is_entry(bytes: &[u8]) -> bool {
 }
 
 /// Whether the stored membership of a state machine is of a later version.
-pub(crate) fn is_membership(bytes: &[u8]) -> bool {
+pub fn is_membership(bytes: &[u8]) -> bool {
     let mut rest = bytes;
     bincode::deserialize_from::<_, Option<LogId>>(&mut rest).is_ok() && has_iroh_members(rest)
 }

@@ -23,7 +23,7 @@ pub const MAX_VALUE_BYTES: usize = 8 << 20;
 pub const MAX_BATCH_KEYS: usize = 1024;
 /// Maximum bytes of all keys and values of a batch. A batch is one log entry, like a single write,
 /// so it has the same limit: the longest key plus the largest value.
-pub(crate) const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
+pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// The longest TTL in seconds: ten years. A Unix timestamp that is passed by mistake is larger, and so
@@ -33,7 +33,7 @@ pub(crate) const MAX_TTL: u32 = 3650 * 86_400;
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
 /// of this size, so a write-ahead log this large means that something blocks them. The limit is
 /// 100 MB (decimal, as in disk sizes), not 100 MiB.
-pub(crate) const LARGE_WAL_BYTES: u64 = 100_000_000;
+pub const LARGE_WAL_BYTES: u64 = 100_000_000;
 
 /// Why a write may not enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,7 +77,7 @@ pub enum InvalidWrite {
 }
 
 /// Checks a key that is to be written: it must be within its limit, not empty, and without U+0000.
-pub(crate) fn check_key(key: &str) -> Result<(), InvalidWrite> {
+pub fn check_key(key: &str) -> Result<(), InvalidWrite> {
     check_key_length(key)?;
     match key {
         "" => Err(InvalidWrite::EmptyKey),
@@ -94,7 +94,7 @@ fn check_key_length(key: &str) -> Result<(), InvalidWrite> {
 }
 
 /// Checks that a value that is to be written is within its limit.
-pub(crate) fn check_value(value: &str) -> Result<(), InvalidWrite> {
+pub fn check_value(value: &str) -> Result<(), InvalidWrite> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(InvalidWrite::LargeValue(value.len()));
     }
@@ -111,12 +111,12 @@ pub fn check_pair(key: &str, value: &str) -> Result<(), InvalidWrite> {
 }
 
 /// Checks whether a change that a client asks for may enter the log.
-pub(crate) fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
+pub fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
     check_change(change, |never| match *never {})
 }
 
 /// Checks whether a request that another node forwards may enter the log.
-pub(crate) fn check_request(request: &Request) -> Result<(), InvalidWrite> {
+pub fn check_request(request: &Request) -> Result<(), InvalidWrite> {
     check_change(request, |idempotent| {
         if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&idempotent.key.len()) {
             return Err(InvalidWrite::IdempotencyKey);
@@ -150,7 +150,7 @@ fn check_change<O>(
     }
 }
 
-pub(crate) fn check_ttl(seconds: u64) -> Result<u32, InvalidWrite> {
+pub fn check_ttl(seconds: u64) -> Result<u32, InvalidWrite> {
     let ttl = u32::try_from(seconds).ok();
     ttl.filter(|ttl| (1..=MAX_TTL).contains(ttl))
         .ok_or(InvalidWrite::Ttl)

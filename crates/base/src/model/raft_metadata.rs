@@ -16,19 +16,19 @@ use super::compatibility;
 /// Key of the last applied log id in the metadata tables of both backends.
 pub const LAST_APPLIED: &str = "last_applied_log";
 /// Key of the last membership in the metadata tables of both backends.
-pub(crate) const LAST_MEMBERSHIP: &str = "last_membership";
+pub const LAST_MEMBERSHIP: &str = "last_membership";
 
 /// Key of the cluster's id in the metadata tables of both backends. The value is text, and exists
 /// once the cluster has agreed on its id. Legacy nodes do not write this key, and ignore it.
-pub(crate) const CLUSTER: &str = "aspen_cluster";
+pub const CLUSTER: &str = "aspen_cluster";
 
 /// Key of the cluster's feature level in the metadata tables of both backends, once it was raised.
-pub(crate) const FEATURE_LEVEL: &str = "aspen_feature_level";
+pub const FEATURE_LEVEL: &str = "aspen_feature_level";
 
 /// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. The
 /// record is part of every copy of the state machine. It tells each member that replaying the log up to
 /// this index would not produce these rows.
-pub(crate) const ACCEPTED_AT: &str = "aspen_accepted";
+pub const ACCEPTED_AT: &str = "aspen_accepted";
 
 /// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about
 /// a hundred bytes for each member.
@@ -39,19 +39,19 @@ const OVERHEAD_BYTES: usize = 64;
 /// Adds up the memory that the records of a metadata table take while they are read. The total is
 /// limited, because the file may come from an untrusted source.
 #[derive(Debug, Default)]
-pub(crate) struct MetadataSize(usize);
+pub struct MetadataSize(usize);
 
 /// There is more metadata than any node writes.
 #[derive(Debug, thiserror::Error)]
 #[error("its metadata has more than {MAX_METADATA_BYTES} bytes; a node never writes that much")]
-pub(crate) struct TooMuchMetadata;
+pub struct TooMuchMetadata;
 
 impl MetadataSize {
     /// Adds a record. `bytes` is the length of its key and its value together.
     ///
     /// # Errors
     /// When all records together have too many bytes.
-    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
+    pub fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
         self.0 = self.0.saturating_add(bytes).saturating_add(OVERHEAD_BYTES);
         if self.0 > MAX_METADATA_BYTES {
             Err(TooMuchMetadata)
@@ -72,9 +72,9 @@ pub struct LogId {
     pub index: u64,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl LogId {
-    pub(crate) const fn of(term: u64, node_id: u64, index: u64) -> Self {
+    pub const fn of(term: u64, node_id: u64, index: u64) -> Self {
         Self {
             term,
             node_id,
@@ -168,7 +168,7 @@ pub fn membership(bytes: &[u8]) -> Result<StoredMembership, RecordError> {
 ///
 /// # Errors
 /// When the bytes are not text.
-pub(crate) fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
+pub fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
     std::str::from_utf8(bytes)
         .map(str::to_owned)
         .map_err(|error| RecordError::Corrupt {
@@ -182,7 +182,7 @@ pub(crate) fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
 ///
 /// # Errors
 /// When the bytes are not exactly one such record, or this release does not read that level.
-pub(crate) fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
+pub fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
     let (found, known) = (
         decode(FEATURE_LEVEL, bytes)?,
         compatibility::feature_level(),
@@ -198,7 +198,7 @@ pub(crate) fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
 ///
 /// # Errors
 /// As for [`encode_last_applied`].
-pub(crate) fn encode_feature_level(level: u32) -> Result<Vec<u8>, RecordError> {
+pub fn encode_feature_level(level: u32) -> Result<Vec<u8>, RecordError> {
     encode(FEATURE_LEVEL, &level)
 }
 
@@ -222,7 +222,7 @@ pub fn encode_membership(membership: &StoredMembership) -> Result<Vec<u8>, Recor
 ///
 /// # Errors
 /// When the bytes are not exactly one position.
-pub(crate) fn position(name: &'static str, bytes: &[u8]) -> Result<LogId, RecordError> {
+pub fn position(name: &'static str, bytes: &[u8]) -> Result<LogId, RecordError> {
     decode(name, bytes)
 }
 
@@ -235,8 +235,8 @@ pub fn encode_position(name: &'static str, id: LogId) -> Result<Vec<u8>, RecordE
 }
 
 /// Encodes a type of the consensus library, to compare its bytes with those of a record.
-#[cfg(test)]
-pub(crate) fn encode_as_consensus_does<T: Serialize>(value: &T) -> Result<Vec<u8>, RecordError> {
+#[cfg(any(test, feature = "testing"))]
+pub fn encode_as_consensus_does<T: Serialize>(value: &T) -> Result<Vec<u8>, RecordError> {
     encode("consensus", value)
 }
 

@@ -24,7 +24,7 @@ use crate::os::exit::Exit;
 
 /// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
 /// expiry, so the warnings appear only if the automatic renewal has failed.
-pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(14 * 24);
+pub const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(14 * 24);
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;
@@ -37,7 +37,7 @@ const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to
     deprecated,
     reason = "ring lacks post-quantum algorithms; aws-lc-rs has them, but is a much larger C library"
 )]
-pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -176,26 +176,26 @@ impl TlsError {
 
 /// The settings that name the certificate's file and the private key's file, for error messages.
 #[derive(Clone, Copy)]
-pub(crate) struct SettingNames {
-    pub(crate) certificate: &'static str,
-    pub(crate) key: &'static str,
+pub struct SettingNames {
+    pub certificate: &'static str,
+    pub key: &'static str,
 }
 
 /// The certificate that a node presents, with its private key.
-pub(crate) struct OwnCertificate {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
+pub struct OwnCertificate {
+    pub chain: Vec<CertificateDer<'static>>,
+    pub key: PrivateKeyDer<'static>,
     /// When the certificate expires, in seconds since 1970; 0 if unknown.
-    pub(crate) expiry: u64,
+    pub expiry: u64,
     /// Problems that do not keep the node from using the certificate, one sentence each.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// What a file should hold, and the setting that names the file.
 type ConfiguredFile = (&'static str, &'static str);
 
 /// Reads a certificate (with its chain) and its key, and checks that they can be used together.
-pub(crate) fn read_own(
+pub fn read_own(
     certificate: &Path,
     key: &Path,
     settings: SettingNames,
@@ -237,7 +237,7 @@ pub(crate) fn read_own(
 }
 
 /// Reads a node's certificate, followed by those of its CAs. The result is never empty.
-pub(crate) fn read_chain(
+pub fn read_chain(
     path: &Path,
     setting: &'static str,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -287,7 +287,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 /// Describes `error` if it means that the key of a certificate's CA is not supported.
-pub(crate) fn unsupported_signature(error: &rustls::Error) -> Option<String> {
+pub fn unsupported_signature(error: &rustls::Error) -> Option<String> {
     let is_unsupported = matches!(
         error,
         rustls::Error::InvalidCertificate(
@@ -304,7 +304,7 @@ pub(crate) fn unsupported_signature(error: &rustls::Error) -> Option<String> {
 }
 
 /// Whether a certificate says that it is for servers and for clients.
-pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
+pub fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
     let Ok(parsed) = Certificate::from_der(der) else {
         return false;
     };
@@ -315,7 +315,7 @@ pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
 }
 
 /// Whether two of these lists name the same authority. Lists that cannot be parsed are ignored.
-pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> bool {
+pub fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> bool {
     let parse = |list| <x509_cert::crl::CertificateList>::from_der(list).ok();
     let mut lists = lists.iter().filter_map(|list| parse(list));
     let mut issuers = std::collections::BTreeSet::new();
@@ -323,10 +323,7 @@ pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> boo
 }
 
 /// Reads certificates or revocation lists. The file must hold at least one.
-pub(crate) fn read_all<T: PemObject>(
-    path: &Path,
-    wanted: ConfiguredFile,
-) -> Result<Vec<T>, TlsError> {
+pub fn read_all<T: PemObject>(path: &Path, wanted: ConfiguredFile) -> Result<Vec<T>, TlsError> {
     let pem = read_file(path, wanted)?;
     let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     let read = read.map_err(|source| pem_error(path, wanted, source))?;
@@ -367,7 +364,7 @@ fn pem_error(path: &Path, (what, setting): ConfiguredFile, source: pem::Error) -
 
 /// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since
 /// 1970.
-pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
+pub fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
     let expiry = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
     let left = expiry.duration_since(now).unwrap_or_default();
     let path = path.display();

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 /// How long the other end may take to close, or to send the next [`PROGRESS_BYTES`].
-pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
+pub const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Maximum bytes that are read and discarded. It is large, because many clients send their whole
 /// request before they read the response.
 const MAX_DRAINED_BYTES: usize = 64 << 20;
@@ -22,14 +22,14 @@ const MAX_DRAINED_BYTES: usize = 64 << 20;
 const PROGRESS_BYTES: usize = 256 << 10;
 
 /// Reads and discards incoming data after this end has stopped sending.
-pub(crate) struct Drain {
+pub struct Drain {
     timeout: Duration,
     deadline: Option<Pin<Box<Sleep>>>,
     drained: usize,
 }
 
 impl Drain {
-    pub(crate) fn new(timeout: Duration) -> Self {
+    pub fn new(timeout: Duration) -> Self {
         Self {
             timeout,
             deadline: None,
@@ -44,7 +44,7 @@ impl Drain {
 
     /// Ready once the other end has closed or is gone, the timeout has expired, or
     /// [`MAX_DRAINED_BYTES`] have been read.
-    pub(crate) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<()>
+    pub fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<()>
     where
         S: AsyncRead + Unpin,
     {
@@ -73,13 +73,13 @@ impl Drain {
 
 /// A connection whose shutdown waits until the other end has closed, too, within the limits of
 /// [`Drain`].
-pub(crate) struct LingeringClose<S> {
+pub struct LingeringClose<S> {
     inner: S,
     drain: Drain,
 }
 
 impl<S> LingeringClose<S> {
-    pub(crate) fn new(inner: S) -> Self {
+    pub fn new(inner: S) -> Self {
         let drain = Drain::new(LINGER_TIME);
         Self { inner, drain }
     }

@@ -25,7 +25,7 @@ const PACKAGE_USER: &str = "aspen";
 
 /// Whose socket it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LocalUser {
+pub enum LocalUser {
     /// Root or this process's user, who could both signal it.
     Owner,
     /// The user of the packages' units, if this process runs as another.
@@ -35,7 +35,7 @@ pub(crate) enum LocalUser {
 
 /// The other end of a connection from this machine. Valid only while that connection is open.
 #[derive(Clone, Copy)]
-pub(crate) struct LocalPeer {
+pub struct LocalPeer {
     client: SocketAddr,
     server: SocketAddr,
     server_socket: RawFd,
@@ -44,7 +44,7 @@ pub(crate) struct LocalPeer {
 impl LocalPeer {
     /// A listener on all addresses trusts only loopback: the port forwarder of a rootless container
     /// connects from the container's own address, on behalf of other machines.
-    pub(crate) fn of(stream: &TcpStream, listening: SocketAddr) -> Option<Self> {
+    pub fn of(stream: &TcpStream, listening: SocketAddr) -> Option<Self> {
         let client = stream.peer_addr().ok()?;
         let ip = client.ip().to_canonical();
         let is_own = || ip == listening.ip().to_canonical() || source_for(listening) == Some(ip);
@@ -59,7 +59,7 @@ impl LocalPeer {
     }
 
     /// `None` if the client has closed its socket, or the kernel does not say. Takes milliseconds.
-    pub(crate) async fn user(self) -> Option<LocalUser> {
+    pub async fn user(self) -> Option<LocalUser> {
         let lookup = blocking_pool::PROCESS.run(move || self.uid().map(user_of));
         let user = lookup.await.ok().flatten();
         // After a reset, the client's port may belong to another user's connection.
@@ -111,7 +111,7 @@ fn source_for(mut listening: SocketAddr) -> Option<IpAddr> {
 }
 
 /// Whether `address` leads to this machine. A socket can be bound only to an address of its own.
-pub(crate) fn is_local(address: impl ToSocketAddrs) -> bool {
+pub fn is_local(address: impl ToSocketAddrs) -> bool {
     let mut found = address.to_socket_addrs().into_iter().flatten();
     found.any(|it| UdpSocket::bind((it.ip(), 0)).is_ok())
 }

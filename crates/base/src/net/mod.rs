@@ -2,6 +2,6 @@
 //! and which user has opened it.
 //! It uses `os`, `fs` and `input`.
 
-pub(crate) mod certificate;
-pub(crate) mod lingering_close;
-pub(crate) mod local_peer;
+pub mod certificate;
+pub mod lingering_close;
+pub mod local_peer;

@@ -11,10 +11,10 @@
 //! These checks keep blocking work off the event loop:
 //!
 //! - Lints (`clippy.toml`): only this module may call the runtime's functions that start blocking
-//!   work or resolve names. Outside `src/fs`, each call of the standard library's file functions
+//!   work or resolve names. Outside `crates/base/src/fs`, each call of the standard library's file functions
 //!   needs an explicit exception.
 //! - `assert_may_wait`: debug builds panic if the event loop opens, reads or syncs a file through
-//!   `src/fs`, or accesses a database or the Raft log's file.
+//!   `crates/base/src/fs`, or accesses a database or the Raft log's file.
 //! - No rule forbids sleeping, waiting for a lock or a channel, or computing on the event loop.
 //!   Locks that async code takes are held for work in memory only. Tests with real nodes poll
 //!   `/livez` all the time, and fail if no response comes (`tests/common/clients/probe.rs`).
@@ -44,7 +44,7 @@ thread_local! {
 }
 
 /// Limits how many threads do one kind of blocking work at a time.
-pub(crate) struct Lane {
+pub struct Lane {
     /// The name that a thread gets when it does this lane's work.
     name: &'static CStr,
     permits: Semaphore,
@@ -52,31 +52,31 @@ pub(crate) struct Lane {
 
 /// Reads for clients. With SQLite, only `cluster.sqlite.pool_size` of them run at a time, and the
 /// others wait for a connection.
-pub(crate) static READS: Lane = Lane::new(c"read", 64);
+pub static READS: Lane = Lane::new(c"read", 64);
 /// Range scans, one page of results each. The limit is low, because each page may hold a value of
 /// 8 MiB before the memory budget for responses counts it.
-pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
+pub static SCANS: Lane = Lane::new(c"scan", 8);
 /// Reads that have met a page with a wrong checksum, and wait for a check of all rows. They share that
 /// check, so one thread is enough.
-pub(crate) static ROW_CHECKS: Lane = Lane::new(c"row-check", 1);
+pub static ROW_CHECKS: Lane = Lane::new(c"row-check", 1);
 /// Work that may take minutes: requests of operators, and the digests of the periodic comparison.
-pub(crate) static OPERATORS: Lane = Lane::new(c"operator", 16);
+pub static OPERATORS: Lane = Lane::new(c"operator", 16);
 /// All other work on files, such as the Raft log, snapshots and the configuration; see
 /// [`blocking`].
 static FILES: Lane = Lane::new(c"files", 64);
 /// Reads of file sizes and free space, for status and health. A disk that hangs blocks only one
 /// thread of this kind.
-pub(crate) static SIZES: Lane = Lane::new(c"sizes", 1);
+pub static SIZES: Lane = Lane::new(c"sizes", 1);
 /// Asks the kernel or systemd about the process, as for the text of `/metrics`.
-pub(crate) static PROCESS: Lane = Lane::new(c"process", 4);
+pub static PROCESS: Lane = Lane::new(c"process", 4);
 /// Lookups of host names. A name server that does not answer holds a thread for up to half a
 /// minute.
-pub(crate) static NAMES: Lane = Lane::new(c"names", 16);
+pub static NAMES: Lane = Lane::new(c"names", 16);
 /// See [`compute`].
 static COMPUTE: Lane = Lane::new(c"compute", 4);
 
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
-pub(crate) const MAX_THREADS: usize = 64 + 8 + 1 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
+pub const MAX_THREADS: usize = 64 + 8 + 1 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
 /// Up to this size, [`compute`] works on the event loop. A thousand requests may do that at once,
 /// and together they must take much less than an election timeout.
@@ -92,7 +92,7 @@ impl Lane {
 
     /// Runs `work` when the lane has a free slot, and waits for it. Fails only if `work` panics or
     /// the runtime ends.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
@@ -123,8 +123,8 @@ fn run_named<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs `work` on the current thread, where [`assert_may_wait`] then allows it to block.
-#[cfg(test)]
-pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
+#[cfg(any(test, feature = "testing"))]
+pub fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
     run_named(c"test", work)
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
 /// calls this function.
 #[inline]
 #[track_caller]
-pub(crate) fn assert_may_wait() {
+pub fn assert_may_wait() {
     #[cfg(debug_assertions)]
     if let Ok(runtime) = Handle::try_current() {
         let may_block = CURRENT_WORK.get().is_some() || is_current_thread_runtime(&runtime);
@@ -144,7 +144,7 @@ pub(crate) fn assert_may_wait() {
 }
 
 /// Does `work` on files, and waits for it; fails only if it panics or the runtime ends.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     FILES.run(work).await
@@ -152,7 +152,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// Runs CPU-bound `work` whose duration grows with `bytes`. Small work runs on the current thread.
 /// Fails only if `work` panics or the runtime ends.
-pub(crate) async fn compute<T: Send + 'static>(
+pub async fn compute<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
@@ -166,7 +166,7 @@ pub(crate) async fn compute<T: Send + 'static>(
 type WorkerJob = Box<dyn FnOnce() + Send>;
 
 /// A thread that runs jobs in order. It ends when the `Worker` is dropped and the queue is empty.
-pub(crate) struct Worker {
+pub struct Worker {
     /// `None` on a current-thread runtime, where the caller runs each job itself.
     queue: Option<Sender<WorkerJob>>,
 }
@@ -174,14 +174,14 @@ pub(crate) struct Worker {
 /// The thread ended because of a panic.
 #[derive(Debug, thiserror::Error)]
 #[error("a thread ended unexpectedly")]
-pub(crate) struct WorkerGone;
+pub struct WorkerGone;
 
 impl Worker {
     /// Starts the thread. `name` may have at most 15 bytes.
     ///
     /// # Errors
     /// When the system cannot create a thread.
-    pub(crate) fn start(name: &'static str) -> Result<Self, NoThread> {
+    pub fn start(name: &'static str) -> Result<Self, NoThread> {
         if on_current_thread_runtime() {
             return Ok(Self { queue: None });
         }
@@ -195,7 +195,7 @@ impl Worker {
     ///
     /// # Errors
     /// When this or earlier work panicked.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
         afterwards: impl FnOnce() + Send + 'static,
@@ -227,10 +227,10 @@ fn is_current_thread_runtime(runtime: &Handle) -> bool {
 /// Drops its value on a thread that may block. Closing an unlinked file frees its blocks, which
 /// takes 0.3 s per gigabyte: the event loop would serve no requests meanwhile.
 #[derive(Debug)]
-pub(crate) struct DropInBackground<T: Send + 'static>(Option<T>);
+pub struct DropInBackground<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> DropInBackground<T> {
-    pub(crate) fn new(value: T) -> Self {
+    pub fn new(value: T) -> Self {
         Self(Some(value))
     }
 }
@@ -253,7 +253,7 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
 
 /// On the event loop, passes `work` to another thread and does not wait. Elsewhere, runs it
 /// directly. This function is meant for `drop`, which cannot be async.
-pub(crate) fn in_background(work: impl FnOnce() + Send + 'static) {
+pub fn in_background(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
         Ok(runtime) if !is_current_thread_runtime(&runtime) && CURRENT_WORK.get().is_none() => {
             drop(runtime.spawn_blocking(move || run_named(c"files", work)));

@@ -8,7 +8,7 @@ pub(crate) const ALIGNMENT: usize = 4096;
 
 /// Like `Vec::resize` with zeros, but a lack of memory is an error and no abort. It is also quick
 /// without optimization, where `resize` would take a fifth of a small migration.
-pub(crate) fn resize(buffer: &mut Vec<u8>, length: usize) -> io::Result<()> {
+pub fn resize(buffer: &mut Vec<u8>, length: usize) -> io::Result<()> {
     const ZEROS: &[u8] = &[0; 4096];
     buffer.truncate(length);
     buffer.try_reserve_exact(length - buffer.len())?;
@@ -23,7 +23,7 @@ pub(crate) fn resize(buffer: &mut Vec<u8>, length: usize) -> io::Result<()> {
 /// Direct I/O needs such a place, and a large read from the page cache should have one. The C
 /// library begins a large buffer 16 bytes after a boundary, and some AMD processors take five times
 /// as long to copy to that address.
-pub(crate) fn aligned(buffer: &mut Vec<u8>, length: usize) -> io::Result<Range<usize>> {
+pub fn aligned(buffer: &mut Vec<u8>, length: usize) -> io::Result<Range<usize>> {
     resize(buffer, length.saturating_add(ALIGNMENT))?;
     let start = buffer.as_ptr().align_offset(ALIGNMENT);
     Ok(start..start + length)

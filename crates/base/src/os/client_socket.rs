@@ -28,7 +28,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The socket of a client, which the connection's task owns.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClientSocket {
+pub struct ClientSocket {
     descriptor: RawFd,
     /// TLS sends a record before it closes, which hides when the request ended. So any close counts.
     has_tls: bool,
@@ -37,11 +37,11 @@ pub(crate) struct ClientSocket {
     /// within [`PATIENCE`].
     has_closed_early: bool,
     /// Whether the present request may have waited behind an earlier one.
-    pub(crate) was_queued: bool,
+    pub was_queued: bool,
 }
 
 /// What the socket says of its client.
-pub(crate) enum ClientState {
+pub enum ClientState {
     Waiting,
     /// It has closed its side with the request, and may be reading. The kernel's times show that only if the
     /// machine has not stood still `since`.
@@ -52,7 +52,7 @@ pub(crate) enum ClientState {
 }
 
 impl ClientSocket {
-    pub(crate) fn accepted(descriptor: RawFd, has_tls: bool) -> Self {
+    pub fn accepted(descriptor: RawFd, has_tls: bool) -> Self {
         Self {
             descriptor,
             has_tls,
@@ -64,7 +64,7 @@ impl ClientSocket {
 
     /// Call this before each request. `previous` is the time that the previous response has taken, and
     /// `is_buffered` says whether the request had been read by then.
-    pub(crate) fn begin_request(&mut self, previous: Option<Duration>, is_buffered: bool) {
+    pub fn begin_request(&mut self, previous: Option<Duration>, is_buffered: bool) {
         self.was_queued = is_buffered || previous >= Some(SAME_MOMENT);
         if previous >= Some(PATIENCE) {
             self.has_closed_early = false;
@@ -75,7 +75,7 @@ impl ClientSocket {
 
     /// Call this only after the whole request has arrived. If the node has closed the socket itself,
     /// nobody waits for the response, and the result does not matter.
-    pub(crate) fn client(self) -> ClientState {
+    pub fn client(self) -> ClientState {
         let now = Moment::now();
         let Ok(info) = tcp_info(self.descriptor) else {
             return ClientState::Gone;

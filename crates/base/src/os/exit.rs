@@ -73,7 +73,7 @@ pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
 }
 
 /// Advice for the operator when binding a listener fails with `error`.
-pub(crate) fn cannot_listen(error: &std::io::Error) -> &'static str {
+pub fn cannot_listen(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             "stop the program that listens there, or take another port"

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use procfs::process::Process;
 
-pub(crate) struct Mount {
-    pub(crate) point: PathBuf,
+pub struct Mount {
+    pub point: PathBuf,
     /// The directory of its file system that the mount shows.
     pub(crate) root: PathBuf,
 }
 
 /// The mounts at `dir` and above it, the outermost one first. Empty if `/proc` is hidden.
-pub(crate) fn above(dir: &Path) -> Vec<Mount> {
+pub fn above(dir: &Path) -> Vec<Mount> {
     let Ok(all) = Process::myself().and_then(|process| process.mountinfo()) else {
         return Vec::new();
     };

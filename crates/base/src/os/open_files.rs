@@ -7,14 +7,14 @@ use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process};
 
 #[derive(Default)]
-pub(crate) struct OpenFiles {
-    pub(crate) paths: Vec<PathBuf>,
+pub struct OpenFiles {
+    pub paths: Vec<PathBuf>,
     socket_inodes: Vec<u64>,
 }
 
 impl OpenFiles {
     /// `None` if the process has ended, or this user may not look into it.
-    pub(crate) fn of(process: &Process) -> Option<Self> {
+    pub fn of(process: &Process) -> Option<Self> {
         let mut open = Self::default();
         for descriptor in process.fd().ok()?.flatten() {
             match descriptor.target {
@@ -27,7 +27,7 @@ impl OpenFiles {
     }
 
     /// The addresses of those TCP sockets that listen.
-    pub(crate) fn listening(&self, process: &Process) -> Vec<SocketAddr> {
+    pub fn listening(&self, process: &Process) -> Vec<SocketAddr> {
         let tables = [process.tcp(), process.tcp6()];
         let entries = tables.into_iter().flatten().flatten();
         let own = entries.filter(|entry| {

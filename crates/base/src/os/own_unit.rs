@@ -12,21 +12,21 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::FsFlags;
 
 /// The directories that `ProtectHome=` hides.
-pub(crate) const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
+pub const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
 /// Whether systemd manages this machine.
-pub(crate) fn has_systemd() -> bool {
+pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
 /// Whether this machine forbids what `PrivateUsers=` needs. The kernel then says "No space left on device".
-pub(crate) fn forbids_user_namespaces() -> bool {
+pub fn forbids_user_namespaces() -> bool {
     std::fs::read_to_string("/proc/sys/user/max_user_namespaces").is_ok_and(|it| it.trim() == "0")
 }
 
 /// The system service among whose processes this one is, without `.service`. That may also be the
 /// service of a login, of cron, or of another supervisor.
-pub(crate) fn enclosing_service() -> Option<&'static str> {
+pub fn enclosing_service() -> Option<&'static str> {
     static CGROUPS: LazyLock<String> =
         LazyLock::new(|| std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
     system_service_in(&CGROUPS)
@@ -38,20 +38,20 @@ pub(crate) fn is_started_by_systemd() -> bool {
 }
 
 /// The system service for which systemd has started this very process.
-pub(crate) fn own_service() -> Option<&'static str> {
+pub fn own_service() -> Option<&'static str> {
     enclosing_service().filter(|_| is_started_by_systemd())
 }
 
 /// The service that runs this node and no other. A wrapper script may be the node's parent, so an
 /// enclosing service counts if it has the name of a packaged one.
-pub(crate) fn node_service() -> Option<&'static str> {
+pub fn node_service() -> Option<&'static str> {
     let enclosing = enclosing_service().filter(|unit| unit.split('@').next() == Some("aspen-node"));
     enclosing.or(own_service())
 }
 
 /// What systemd has loaded for `service` of the settings that decide who can reach a socket. The result
 /// is only for comparisons. `None` if systemd cannot be asked. This waits for another program.
-pub(crate) fn network_settings(service: &str) -> Option<BTreeSet<String>> {
+pub fn network_settings(service: &str) -> Option<BTreeSet<String>> {
     const PROPERTIES: &str = "--property=IPAddressAllow,IPAddressDeny,IPIngressFilterPath,\
         IPEgressFilterPath,BPFProgram,RestrictNetworkInterfaces,PrivateNetwork,NetworkNamespacePath,\
         JoinsNamespaceOf,Slice";
@@ -68,7 +68,7 @@ fn assignments(shown: &str) -> BTreeSet<String> {
 
 /// Whether systemd holds a descriptor for the next main process of this service, as it does during a
 /// restart. This waits for another program.
-pub(crate) fn has_stored_descriptor() -> bool {
+pub fn has_stored_descriptor() -> bool {
     let shown = enclosing_service().and_then(|name| {
         show(
             &format!("{name}.service"),
@@ -79,7 +79,7 @@ pub(crate) fn has_stored_descriptor() -> bool {
 }
 
 /// The file of `unit`, and its drop-ins in their order. This waits for another program.
-pub(crate) fn files_of(unit: &str) -> Vec<PathBuf> {
+pub fn files_of(unit: &str) -> Vec<PathBuf> {
     let Some(shown) = show(unit, "--property=FragmentPath,DropInPaths") else {
         return usual_files_of(unit);
     };
@@ -134,7 +134,7 @@ fn system_service_in(cgroups: &str) -> Option<&str> {
 
 /// Whether `ProtectHome=` hides `dir` from this process. It covers a home with a directory that has no
 /// permissions, or with a read-only tmpfs.
-pub(crate) fn is_in_hidden_home(dir: &Path) -> bool {
+pub fn is_in_hidden_home(dir: &Path) -> bool {
     let Some(home) = HOMES.iter().find(|home| dir.starts_with(home)) else {
         return false;
     };

@@ -35,7 +35,7 @@ pub(crate) fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 's
 ///
 /// # Errors
 /// When `work` panicked.
-pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static INSTALL_HOOK: Once = Once::new();
     INSTALL_HOOK.call_once(|| report_with(take_hook()));
     let was_contained = CONTAINED.replace(true);
@@ -57,7 +57,7 @@ pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 /// write to the Raft log or the state machine has one before it, and one before its response.
 #[inline]
 #[track_caller]
-pub(crate) fn assert_invariant(holds: bool, what: &str) {
+pub fn assert_invariant(holds: bool, what: &str) {
     if !holds || is_broken_by_a_test(what) {
         end_process(what);
     }

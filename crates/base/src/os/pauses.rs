@@ -17,7 +17,7 @@ static READINGS: Mutex<Option<Readings>> = Mutex::new(None);
 
 /// How long a pause is at least.
 #[derive(Clone, Copy)]
-pub(crate) enum Pause {
+pub enum Pause {
     /// The most impatient client may have given up. This is less than [`TICK`], so a process that is
     /// merely idle has such pauses too.
     Brief,
@@ -28,7 +28,7 @@ pub(crate) enum Pause {
 }
 
 impl Pause {
-    pub(crate) fn length(self) -> Duration {
+    pub fn length(self) -> Duration {
         match self {
             Self::Brief => Duration::from_millis(50),
             Self::Short => Duration::from_millis(700),
@@ -72,7 +72,7 @@ fn read() -> Readings {
 }
 
 /// Must run on the event loop until the process ends.
-pub(crate) async fn watch() {
+pub async fn watch() {
     *READINGS.lock() = Some(Readings {
         last: clock(),
         ..Readings::default()
@@ -85,10 +85,10 @@ pub(crate) async fn watch() {
 
 /// A moment in the life of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment(Duration);
+pub struct Moment(Duration);
 
 impl Moment {
-    pub(crate) fn now() -> Self {
+    pub fn now() -> Self {
         Self(read().last)
     }
 
@@ -97,7 +97,7 @@ impl Moment {
     }
 
     /// What has happened between this moment and now.
-    pub(crate) fn until_now(self) -> Interval {
+    pub fn until_now(self) -> Interval {
         Interval {
             start: self.0,
             end: read(),
@@ -105,18 +105,18 @@ impl Moment {
     }
 }
 
-pub(crate) struct Interval {
+pub struct Interval {
     start: Duration,
     end: Readings,
 }
 
 impl Interval {
-    pub(crate) fn length(&self) -> Duration {
+    pub fn length(&self) -> Duration {
         self.end.last.saturating_sub(self.start)
     }
 
     /// Whether a pause has ended in the interval, or at most `margin` before it.
-    pub(crate) fn has(&self, pause: Pause, margin: Duration) -> bool {
+    pub fn has(&self, pause: Pause, margin: Duration) -> bool {
         self.end.resumed[pause as usize].is_some_and(|resumed| resumed + margin >= self.start)
     }
 }

@@ -6,7 +6,7 @@
 //! through `exec`, such as a shell's `tee` for its log, get no signal, and nothing waits for them.
 
 mod descendants;
-pub(crate) mod keeper;
+pub mod keeper;
 
 use std::ffi::OsString;
 use std::io;
@@ -32,13 +32,13 @@ const STOP_SIGNALS: [i32; 3] = [SIGINT, SIGQUIT, SIGTERM];
 /// The exit code that stands for SIGKILL.
 const KILLED: u8 = 137;
 
-pub(crate) struct ProcessTree {
+pub struct ProcessTree {
     keeper: Keeper,
     keeper_state: KeeperState,
     command: Pid,
     code: Option<u8>,
     /// The signal that has ended the command, if one has.
-    pub(crate) ended_by: Option<i32>,
+    pub ended_by: Option<i32>,
     last_received: Option<i32>,
     received: SignalsInfo<WithRawSiginfo>,
     /// Whether all processes have got SIGTERM.
@@ -58,7 +58,7 @@ enum KeeperState {
 
 impl ProcessTree {
     /// Starts a program with its arguments, and with one more environment variable.
-    pub(crate) fn start(command: &[OsString], variable: (&str, &str)) -> io::Result<Self> {
+    pub fn start(command: &[OsString], variable: (&str, &str)) -> io::Result<Self> {
         prctl::set_child_subreaper(true)?;
         let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
         let received = SignalsInfo::new(not_ignored(&signals))?;
@@ -86,13 +86,13 @@ impl ProcessTree {
 
     /// Has all processes killed at `deadline`, even if this process is stopped by then. A later call
     /// moves the deadline.
-    pub(crate) fn kill_at(&mut self, deadline: Instant) {
+    pub fn kill_at(&mut self, deadline: Instant) {
         self.keeper.kill_at(deadline);
     }
 
     /// Passes signals on. Returns the command's exit code, as a shell gives it, once all processes have
     /// ended. If a signal has ended the command, the others get SIGTERM.
-    pub(crate) fn poll(&mut self) -> Option<u8> {
+    pub fn poll(&mut self) -> Option<u8> {
         // The keeper reports the command's status before it exits, and a signal for the whole group
         // arrives before the status that it causes. So look at them in the opposite order.
         self.reap();
@@ -121,7 +121,7 @@ impl ProcessTree {
     }
 
     /// Sleeps for `limit`, or until the last process has ended.
-    pub(crate) fn wait(&self, limit: Duration) {
+    pub fn wait(&self, limit: Duration) {
         match self.keeper_state {
             KeeperState::Running => self.keeper.wait_for_exit(limit),
             KeeperState::Done | KeeperState::Dead => sleep(limit),
@@ -168,12 +168,12 @@ impl ProcessTree {
     }
 
     /// Whether the command's own process has exited. Others may still run.
-    pub(crate) fn has_command_exited(&self) -> bool {
+    pub fn has_command_exited(&self) -> bool {
         self.code.is_some()
     }
 
     /// Whether this process was asked to exit while the command ran.
-    pub(crate) fn is_stopping(&mut self) -> bool {
+    pub fn is_stopping(&mut self) -> bool {
         let pending = self.received.pending().map(|received| received.si_signo);
         pending
             .chain(self.last_received)
@@ -181,7 +181,7 @@ impl ProcessTree {
     }
 
     /// Sends a signal to all the processes.
-    pub(crate) fn signal(&mut self, signal: Signal) {
+    pub fn signal(&mut self, signal: Signal) {
         self.is_terminating |= signal == Signal::SIGTERM;
         self.signal_those(signal, |_| true);
     }
@@ -214,7 +214,7 @@ impl ProcessTree {
     }
 
     /// The processes that are left.
-    pub(crate) fn ids(&self) -> Vec<Pid> {
+    pub fn ids(&self) -> Vec<Pid> {
         if self.keeper_state == KeeperState::Done {
             return Vec::new();
         }
@@ -236,7 +236,7 @@ fn has_children() -> bool {
 
 /// Lets Ctrl-C and SIGTERM end this process again. The handlers of a [`ProcessTree`] outlive it, and
 /// would swallow them.
-pub(crate) fn exit_at_stop_signals() {
+pub fn exit_at_stop_signals() {
     for signal in not_ignored(&STOP_SIGNALS) {
         // This fails only for an unknown signal.
         let _ = signal_hook::flag::register_conditional_default(

@@ -64,7 +64,7 @@ fn child_survives(number: libc::c_long) -> io::Result<bool> {
 }
 
 /// Gives `file` this owner and group. Fails with `EPERM` where the filter would kill the process.
-pub(crate) fn fchown(file: &File, uid: u32, gid: u32) -> io::Result<()> {
+pub fn fchown(file: &File, uid: u32, gid: u32) -> io::Result<()> {
     let present = file.metadata()?;
     let uid = (present.uid() != uid).then_some(uid);
     let gid = (present.gid() != gid).then_some(gid);

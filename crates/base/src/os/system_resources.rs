@@ -3,8 +3,8 @@
 //! This module defines, for all backends, which errors mean a lack of space and what to do about
 //! them. [`prepare`] lets the process survive limits at which the kernel would otherwise kill it.
 
-pub(crate) mod memory;
-pub(crate) mod sigbus;
+pub mod memory;
+pub mod sigbus;
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -65,13 +65,13 @@ impl Exhausted {
     }
 
     /// Records which kind of space SQLite ran out of. SQLite's own errors do not report that.
-    pub(crate) fn record_sqlite_space_error(error: Errno) {
+    pub fn record_sqlite_space_error(error: Errno) {
         SQLITE_SPACE_ERRNO.store(error as i32, Ordering::Relaxed);
     }
 
     /// Records whether SQLite lacked space to create or resize a file. SQLite's own error hides
     /// that cause: it says only that the file cannot be opened, or that I/O failed.
-    pub(crate) fn record_sqlite_resize(space_error: Option<Errno>) {
+    pub fn record_sqlite_resize(space_error: Option<Errno>) {
         SQLITE_RESIZE_LACKED_SPACE.store(space_error.is_some(), Ordering::Relaxed);
         if let Some(error) = space_error {
             Self::record_sqlite_space_error(error);
@@ -80,20 +80,20 @@ impl Exhausted {
 
     /// Whether SQLite lacked space when it last created or resized a file.
     #[must_use]
-    pub(crate) fn sqlite_resize_lacked_space() -> bool {
+    pub fn sqlite_resize_lacked_space() -> bool {
         SQLITE_RESIZE_LACKED_SPACE.load(Ordering::Relaxed)
     }
 
     /// The kind of space that SQLite last ran out of; [`Self::Disk`] if none was recorded.
     #[must_use]
-    pub(crate) fn last_sqlite_shortage() -> Self {
+    pub fn last_sqlite_shortage() -> Self {
         let error = io::Error::from_raw_os_error(SQLITE_SPACE_ERRNO.load(Ordering::Relaxed));
         Self::of(&error).unwrap_or(Self::Disk)
     }
 
     /// Whether the resource is a kind of space: the operation succeeds once space is available.
     #[must_use]
-    pub(crate) fn is_space(self) -> bool {
+    pub fn is_space(self) -> bool {
         matches!(
             self,
             Self::Disk | Self::Inodes | Self::Quota | Self::FileSize
@@ -102,7 +102,7 @@ impl Exhausted {
 
     /// Advice for the operator.
     #[must_use]
-    pub(crate) fn remedy(self) -> &'static str {
+    pub fn remedy(self) -> &'static str {
         match self {
             Self::Disk => "free some space (df -h)",
             Self::Inodes => "remove some files",
@@ -145,7 +145,7 @@ impl std::error::Error for Exhausted {}
 /// Advice for the operator. If `error` means that a resource is exhausted, returns the advice for
 /// that resource. If not, returns `otherwise`.
 #[must_use]
-pub(crate) fn remedy(error: &io::Error, otherwise: &'static str) -> &'static str {
+pub fn remedy(error: &io::Error, otherwise: &'static str) -> &'static str {
     Exhausted::of(error).map_or(otherwise, Exhausted::remedy)
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn remedy(error: &io::Error, otherwise: &'static str) -> &'static str
     "this process may open {found} files, and needs {MIN_OPEN_FILES}; {}",
     Exhausted::Files.remedy()
 )]
-pub(crate) struct TooFewFiles {
+pub struct TooFewFiles {
     /// How many it may open.
     pub found: u64,
 }
@@ -164,7 +164,7 @@ impl TooFewFiles {
     /// The exit code. It prevents an automatic restart, because a restart would not change the
     /// limit.
     #[must_use]
-    pub(crate) fn exit(self) -> Exit {
+    pub fn exit(self) -> Exit {
         Exit::Config
     }
 }
@@ -179,7 +179,7 @@ impl TooFewFiles {
 ///
 /// # Errors
 /// When the limit of open files is still below [`MIN_OPEN_FILES`].
-pub(crate) fn prepare() -> Result<(), TooFewFiles> {
+pub fn prepare() -> Result<(), TooFewFiles> {
     // If a handler cannot be installed or a limit cannot be raised, the default behaviour remains.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
     sigbus::handle_sigbus();

@@ -41,7 +41,7 @@ pub(crate) const MAX_STATUS: usize = 2048;
 /// is full, the last message of each kind is kept. It is sent with the next message, or by
 /// [`retry`](Self::retry) or [`finish`](Self::finish).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Notify(Option<Arc<ManagerSocket>>);
+pub struct Notify(Option<Arc<ManagerSocket>>);
 
 #[derive(Debug)]
 struct ManagerSocket {
@@ -72,7 +72,7 @@ impl Notify {
     /// The service manager named in the environment (`NOTIFY_SOCKET`,
     /// `WATCHDOG_USEC`, `WATCHDOG_PID`), or none.
     #[must_use]
-    pub(crate) fn from_env() -> Self {
+    pub fn from_env() -> Self {
         match std::env::var_os("NOTIFY_SOCKET") {
             Some(address) if !address.is_empty() => {
                 Self::for_address(&address, sd_notify::watchdog_enabled())
@@ -110,14 +110,14 @@ impl Notify {
 
     /// Sets the status text for `systemctl status`. Control characters become spaces, and the text
     /// is cut at [`MAX_STATUS`]. The caller decides how often to send it.
-    pub(crate) fn status(&self, status: &str) {
+    pub fn status(&self, status: &str) {
         self.send(|phase| {
             (*phase != ServicePhase::Failed).then(|| vec![NotifyState::Status(status)])
         });
     }
 
     /// Reports that the node serves (`READY=1`).
-    pub(crate) fn ready(&self, status: &str) {
+    pub fn ready(&self, status: &str) {
         self.send(|phase| {
             if !matches!(phase, ServicePhase::Starting | ServicePhase::Ready) {
                 return None;
@@ -134,7 +134,7 @@ impl Notify {
     /// This works with `Type=notify` and an `ExecReload=` that sends SIGHUP, and with a plain
     /// SIGHUP. It also works with `Type=notify-reload` of systemd 253, which requires the time
     /// stamp in the message.
-    pub(crate) fn reloading(&self, status: &str) {
+    pub fn reloading(&self, status: &str) {
         let Ok(now) = NotifyState::monotonic_usec_now() else {
             return;
         };
@@ -145,7 +145,7 @@ impl Notify {
     }
 
     /// The reload has ended, successfully or not (`READY=1`, on a ready node only).
-    pub(crate) fn reloaded(&self, status: &str) {
+    pub fn reloaded(&self, status: &str) {
         self.send(|phase| {
             (*phase == ServicePhase::Ready)
                 .then(|| vec![NotifyState::Ready, NotifyState::Status(status)])
@@ -153,7 +153,7 @@ impl Notify {
     }
 
     /// The node has begun to stop (`STOPPING=1`).
-    pub(crate) fn stopping(&self, status: &str) {
+    pub fn stopping(&self, status: &str) {
         self.send(|phase| {
             if *phase == ServicePhase::Failed {
                 return None;
@@ -165,7 +165,7 @@ impl Notify {
 
     /// Sets the reason of a failure as the last status. The process is about to exit, and its exit
     /// code gives the rest of the information.
-    pub(crate) fn failed(&self, reason: &str) {
+    pub fn failed(&self, reason: &str) {
         self.send(|phase| {
             *phase = ServicePhase::Failed;
             Some(vec![NotifyState::Status(reason)])
@@ -178,7 +178,7 @@ impl Notify {
     ///
     /// Does nothing once the node is ready or is stopping, because the same message would then
     /// extend the stop timeout.
-    pub(crate) fn extend_timeout(&self, time: Duration) {
+    pub fn extend_timeout(&self, time: Duration) {
         let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         self.send(|phase| {
             (*phase == ServicePhase::Starting)
@@ -190,25 +190,25 @@ impl Notify {
     /// [`ping_watchdog`](Self::ping_watchdog), from [`ready`](Self::ready) on;
     /// ping at half of this interval. `None` if it expects no pings.
     #[must_use]
-    pub(crate) fn watchdog(&self) -> Option<Duration> {
+    pub fn watchdog(&self) -> Option<Duration> {
         self.0.as_ref().and_then(|manager| manager.watchdog)
     }
 
     /// Sends `WATCHDOG=1`. Does nothing if the service manager expects no pings.
-    pub(crate) fn ping_watchdog(&self) {
+    pub fn ping_watchdog(&self) {
         if self.watchdog().is_some() {
             self.send(|_| Some(vec![NotifyState::Watchdog]));
         }
     }
 
     /// Sends the messages that the service manager had no room for.
-    pub(crate) fn retry(&self) {
+    pub fn retry(&self) {
         self.send(|_| None);
     }
 
     /// Retries until everything is sent, for a second at most. To be called before the process
     /// ends.
-    pub(crate) fn finish(&self) {
+    pub fn finish(&self) {
         let end = Instant::now() + FLUSH_TIMEOUT;
         let has_unsent = |manager: &Arc<ManagerSocket>| !manager.state.lock().unsent.is_empty();
         while self.0.as_ref().is_some_and(has_unsent) && Instant::now() < end {

@@ -43,7 +43,7 @@ impl From<NoThread> for io::Error {
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub(crate) fn start<T: Send + 'static>(
+pub fn start<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, NoThread> {
@@ -59,7 +59,7 @@ pub(crate) fn start<T: Send + 'static>(
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub(crate) fn start_for_signals(
+pub fn start_for_signals(
     name: &'static str,
     work: impl FnOnce() + Send + 'static,
 ) -> Result<(), NoThread> {
@@ -72,13 +72,13 @@ pub(crate) fn start_for_signals(
 
 /// A program inherits the blocked signals of the thread that starts it, and would then survive Ctrl-C. Only
 /// for a process that does not call [`start_for_signals`].
-pub(crate) fn unblock_signals() {
+pub fn unblock_signals() {
     let _ = handled_signals().thread_unblock();
 }
 
 /// Whether the process was started to ignore `signal`, as by `nohup`. A handler would end that, also for
 /// the programs that the process starts.
-pub(crate) fn is_ignored(signal: libc::c_int) -> bool {
+pub fn is_ignored(signal: libc::c_int) -> bool {
     // SAFETY: all zeroes are a valid `sigaction`. Without a new action, the call only fills it.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
@@ -104,7 +104,7 @@ fn without_signals<T>(work: impl FnOnce() -> T) -> T {
 ///
 /// # Errors
 /// When the system cannot start a thread.
-pub(crate) fn start_in<'scope, T: Send + 'scope>(
+pub fn start_in<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'scope,
@@ -124,7 +124,7 @@ pub(crate) fn start_in<'scope, T: Send + 'scope>(
 ///
 /// # Errors
 /// When the system cannot start that many threads.
-pub(crate) fn require(count: usize) -> Result<(), NoThread> {
+pub fn require(count: usize) -> Result<(), NoThread> {
     std::thread::scope(|scope| {
         let started: Vec<_> = (0..count)
             .map(|_| start_in(scope, "try", std::thread::park))
@@ -139,7 +139,7 @@ pub(crate) fn require(count: usize) -> Result<(), NoThread> {
 /// Gives the process [`STOP_WITHIN`] to end by itself, then ends it with `exit`,
 /// unless `keep_running` was set meanwhile. Only for work that may be killed at any
 /// moment.
-pub(crate) fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
+pub fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
     std::thread::sleep(stop_within());
     if !keep_running.load(Ordering::Relaxed) {
         std::process::exit(exit.code().into());
@@ -148,7 +148,7 @@ pub(crate) fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
 
 /// [`STOP_WITHIN`], unless a test overrides it with `ASPEN_TEST_STOP_WITHIN_MS`. The override lets
 /// a test check how work ends by itself, even on a busy machine.
-pub(crate) fn stop_within() -> Duration {
+pub fn stop_within() -> Duration {
     #[cfg(debug_assertions)]
     if let Some(limit) = std::env::var("ASPEN_TEST_STOP_WITHIN_MS")
         .ok()
@@ -161,13 +161,13 @@ pub(crate) fn stop_within() -> Duration {
 
 /// Ends the process at once. It skips the exit handlers, because they could wait for a thread that
 /// hangs. The caller must flush its messages first.
-pub(crate) fn end_process(exit: Exit) -> ! {
+pub fn end_process(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only a number, and does not return.
     unsafe { libc::_exit(exit.code().into()) }
 }
 
 /// Sets a flag when it is dropped, also during a panic.
-pub(crate) fn set_on_drop(flag: &AtomicBool) -> DropGuard<(), impl FnOnce(())> {
+pub fn set_on_drop(flag: &AtomicBool) -> DropGuard<(), impl FnOnce(())> {
     DropGuard::new((), |()| flag.store(true, Ordering::Release))
 }
 

@@ -18,39 +18,39 @@ thread_local! {
 
 /// A handle; its clones have the same share.
 #[derive(Clone, Debug)]
-pub(crate) struct Throttle {
+pub struct Throttle {
     percent: Arc<AtomicU8>,
     began: Instant,
 }
 
 impl Throttle {
-    pub(crate) fn new(percent: u8) -> Self {
+    pub fn new(percent: u8) -> Self {
         Self {
             percent: Arc::new(percent.into()),
             began: Instant::now(),
         }
     }
 
-    pub(crate) fn set(&self, percent: u8) {
+    pub fn set(&self, percent: u8) {
         self.percent.store(percent, Ordering::Relaxed);
     }
 
-    pub(crate) fn percent(&self) -> u8 {
+    pub fn percent(&self) -> u8 {
         self.percent.load(Ordering::Relaxed)
     }
 
     /// The throttle of this thread.
-    pub(crate) fn current() -> Option<Self> {
+    pub fn current() -> Option<Self> {
         OF_THREAD.with_borrow(Clone::clone)
     }
 
     /// Throttles this thread, and the scoped threads that it starts, wherever they call [`rest`].
-    pub(crate) fn adopt(self) {
+    pub fn adopt(self) {
         OF_THREAD.set(Some(self));
     }
 
     /// Like [`adopt`](Self::adopt), only during `work`: for a thread of a pool.
-    pub(crate) fn during<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
         let before = OF_THREAD.replace(Some(self));
         let result = work();
         OF_THREAD.set(before);
@@ -70,7 +70,7 @@ impl Throttle {
 
 /// Sleeps until the next period if this thread is throttled and has had its share of this one. Long
 /// work calls it at least every millisecond, and holds no lock then that a request needs.
-pub(crate) fn rest() {
+pub fn rest() {
     OF_THREAD.with_borrow(|throttle| {
         if let Some(throttle) = throttle {
             std::thread::sleep(throttle.rest_after(throttle.began.elapsed()));

@@ -14,23 +14,23 @@ use serde::{Deserialize, Serialize};
 
 /// How a node protects its API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ApiProtection {
-    pub(crate) has_tls: bool,
+pub struct ApiProtection {
+    pub has_tls: bool,
     /// Whether a request without a token may read and write all keys.
-    pub(crate) are_keys_open: bool,
+    pub are_keys_open: bool,
     /// By the name of the setting: `http.token`, `http.admin_token` or `http.clients.NAME`.
-    pub(crate) roles: BTreeMap<String, RoleSummary>,
+    pub roles: BTreeMap<String, RoleSummary>,
     /// By the same names.
     #[serde(skip)]
-    pub(crate) tokens: BTreeMap<String, Vec<TokenDigest>>,
+    pub tokens: BTreeMap<String, Vec<TokenDigest>>,
 }
 
 /// The SHA-256 of a token.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct TokenDigest(Vec<u8>);
+pub struct TokenDigest(Vec<u8>);
 
 impl TokenDigest {
-    pub(crate) fn of(token: &str) -> Self {
+    pub fn of(token: &str) -> Self {
         Self(
             digest::digest(&digest::SHA256, token.as_bytes())
                 .as_ref()
@@ -46,10 +46,10 @@ impl std::fmt::Debug for TokenDigest {
 }
 
 /// The tokens that a member accepts for each role, as it reports them.
-pub(crate) type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
+pub type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
 
 /// The roles of a `new` member for which this node has other tokens, or none.
-pub(crate) fn roles_with_other_tokens<'a>(
+pub fn roles_with_other_tokens<'a>(
     own: &TokenFingerprints,
     new: &'a TokenFingerprints,
 ) -> Vec<&'a String> {
@@ -57,7 +57,7 @@ pub(crate) fn roles_with_other_tokens<'a>(
 }
 
 impl ApiProtection {
-    pub(crate) fn token_fingerprints(&self, key: &[u8]) -> TokenFingerprints {
+    pub fn token_fingerprints(&self, key: &[u8]) -> TokenFingerprints {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
         let fingerprint =
             |token: &TokenDigest| hmac::sign(&key, &token.0).as_ref().first_chunk().copied();
@@ -75,25 +75,25 @@ impl ApiProtection {
 
 /// A role that has a token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RoleSummary {
-    pub(crate) has_second_token: bool,
+pub struct RoleSummary {
+    pub has_second_token: bool,
     /// A hash of a client's prefixes and of `monitor`; 0 for the other roles.
-    pub(crate) rights: u64,
+    pub rights: u64,
 }
 
 /// A member's settings, as it reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberSettings {
-    pub(crate) api: ApiProtection,
+pub struct MemberSettings {
+    pub api: ApiProtection,
     /// How often this process has asked all other members.
-    pub(crate) round: u64,
+    pub round: u64,
     /// The members to which it got no connection in that round, and the addresses that it tried.
-    pub(crate) unreached: BTreeMap<u64, String>,
+    pub unreached: BTreeMap<u64, String>,
 }
 
 /// The value of [`RoleSummary::rights`]. Neither the order of the prefixes matters, nor whether one
 /// for writing is also listed for reading.
-pub(crate) fn hash_of_rights(read: &[String], write: &[String], monitor: bool) -> u64 {
+pub fn hash_of_rights(read: &[String], write: &[String], monitor: bool) -> u64 {
     let readable: BTreeSet<_> = read.iter().chain(write).collect();
     let writable: BTreeSet<_> = write.iter().collect();
     let mut bytes = vec![u8::from(monitor)];

@@ -8,9 +8,9 @@
 //! - [`api`]: the JSON bodies of the HTTP API.
 //! - [`advice`]: the next step for an operator whose node has corrupt or missing data.
 
-pub(crate) mod advice;
-pub(crate) mod api;
-pub(crate) mod member_settings;
-pub(crate) mod peer;
-pub(crate) mod report;
-pub(crate) mod write_result;
+pub mod advice;
+pub mod api;
+pub mod member_settings;
+pub mod peer;
+pub mod report;
+pub mod write_result;

@@ -33,7 +33,7 @@ impl Process {
     /// A short form of the session.
     #[must_use]
     #[allow(clippy::cast_possible_truncation)] // the low 64 bits are random, too
-    pub(crate) fn short_session(&self) -> u64 {
+    pub fn short_session(&self) -> u64 {
         self.session as u64
     }
 }
@@ -149,23 +149,23 @@ pub struct MigrationProgress {
     pub percent: u8,
     /// Estimated seconds until the end, once an estimate is possible.
     #[serde(default)]
-    pub(crate) seconds_left: Option<u64>,
+    pub seconds_left: Option<u64>,
 }
 
 /// A request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Candidacy {
+pub struct Candidacy {
     /// The vote that the candidate asks for.
     pub vote: Vote,
     /// Its last entry.
-    pub(crate) last_log_id: Option<LogId>,
+    pub last_log_id: Option<LogId>,
     /// Whether the leader has asked it to take over.
-    pub(crate) transfer: bool,
+    pub transfer: bool,
 }
 
 /// A request with one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Call {
+pub enum Call {
     /// Asks for a vote; answered by [`PeerResponse::Voted`].
     Vote(Candidacy),
     /// Asks whether the receiver would grant a vote; answered by [`PeerResponse::Voted`].
@@ -209,7 +209,7 @@ pub(crate) enum Call {
 
 /// A node's report on itself, for an operator who queries another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberCondition {
+pub struct MemberCondition {
     /// Its release.
     pub version: String,
     /// Its backend.
@@ -217,23 +217,23 @@ pub(crate) struct MemberCondition {
     /// The last entry that it has applied.
     pub applied: Option<u64>,
     /// Bytes that are free on its disk, for users other than root.
-    pub(crate) free_bytes: Option<u64>,
+    pub free_bytes: Option<u64>,
     /// When `aspenctl backup` last reported a verified backup of it, in seconds since 1970.
-    pub(crate) last_backup: Option<u64>,
+    pub last_backup: Option<u64>,
 }
 
 /// The result of comparing the members' data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Comparison {
+pub struct Comparison {
     /// Index of the entry after which the data was compared.
     pub at: u64,
     /// The members that were compared; those in one group hold the same data.
-    pub(crate) groups: Vec<Vec<u64>>,
+    pub groups: Vec<Vec<u64>>,
 }
 
 /// The digests of a node's data at an entry, or why there are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum DigestReply {
+pub enum DigestReply {
     /// The node is still reading its data.
     Reading,
     /// The node has already applied later entries, does not reach that entry, or cannot read its
@@ -246,7 +246,7 @@ pub(crate) enum DigestReply {
 
 /// What an operator wants the leader to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Command {
+pub enum Command {
     /// Transfer leadership to the voter with this id. With `None`, the leader chooses among the
     /// other available voters the one with the most entries.
     Lead(Option<u64>),
@@ -271,7 +271,7 @@ pub(crate) enum Command {
 
 /// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerResponse {
+pub enum PeerResponse {
     /// The result of a request for a vote.
     Voted {
         /// The vote that is in effect now.
@@ -311,7 +311,7 @@ pub(crate) enum PeerResponse {
 
 /// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CommandOutcome {
+pub enum CommandOutcome {
     /// The current leader and its term.
     Leadership {
         /// Its id.
@@ -334,24 +334,24 @@ pub(crate) enum CommandOutcome {
 
 /// A member, as the leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberState {
+pub struct MemberState {
     /// Its id.
     pub id: u64,
     /// Where its peers reach it.
     pub address: String,
     /// Whether it votes.
-    pub(crate) voter: bool,
+    pub voter: bool,
     /// How many entries of the leader's log it does not have yet. `None` if the leader does not
     /// know, or if the list does not come from the leader.
     pub lag: Option<u64>,
     /// Milliseconds since the leader last received a response from it; 0 for the leader itself.
     /// `None` if it has not answered yet, or if the list does not come from the leader.
-    pub(crate) last_heard_ms: Option<u64>,
+    pub last_heard_ms: Option<u64>,
 }
 
 /// Why a command was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CommandRefusal {
+pub enum CommandRefusal {
     /// Nothing was done: the answering node is not the leader.
     NotLeader,
     /// Nothing was done: there is no such member.
@@ -368,7 +368,7 @@ pub(crate) enum CommandRefusal {
 
 /// The result of a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Transferred {
+pub enum Transferred {
     /// It is under way.
     Accepted,
     /// The vote has changed in the meantime.
@@ -380,20 +380,20 @@ pub(crate) enum Transferred {
 
 /// A message from the leader in a stream of them; each is answered by an [`Appended`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Append {
+pub struct Append {
     /// The leader.
     pub vote: Vote,
     /// The entry before the first of `entries`.
-    pub(crate) prev: Option<LogId>,
+    pub prev: Option<LogId>,
     /// The last entry that a majority has.
-    pub(crate) committed: Option<LogId>,
+    pub committed: Option<LogId>,
     /// The entries to append; empty in a heartbeat.
     pub entries: Vec<Entry>,
 }
 
 /// The response to an [`Append`]. Every variant except the first ends the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Appended {
+pub enum Appended {
     /// All entries up to this one are durable.
     Upto(Option<LogId>),
     /// The follower's log does not have this entry, the `prev` of the [`Append`].
@@ -404,7 +404,7 @@ pub(crate) enum Appended {
 
 /// The first message of a snapshot; its bytes follow, from the offset in the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotHead {
+pub struct SnapshotHead {
     /// The leader.
     pub vote: Vote,
     /// The last entry that the snapshot includes.
@@ -424,7 +424,7 @@ pub(crate) struct SnapshotHead {
 /// The responses of the receiver of a snapshot: first the offset to begin at, and at the end its
 /// vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum SnapshotResponse {
+pub enum SnapshotResponse {
     /// Send the bytes from this offset on.
     From(u64),
     /// The transfer is over: the snapshot is installed, is not needed, or came from a former
@@ -437,7 +437,7 @@ pub(crate) enum SnapshotResponse {
 ///
 /// # Errors
 /// Never in practice, though bincode's functions can fail.
-pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
+pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
     raft_metadata::encode("message", message)
 }
 
@@ -445,7 +445,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> 
 ///
 /// # Errors
 /// When the bytes are not exactly one such message.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RecordError> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RecordError> {
     raft_metadata::decode("message from a peer", bytes)
 }
 

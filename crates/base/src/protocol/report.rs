@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a member has room for as a follower. Ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum SpaceLevel {
+pub enum SpaceLevel {
     /// Nothing. A node that is about to stop reports this, too.
     Nothing,
     Deletes,
@@ -20,35 +20,35 @@ pub(crate) enum SpaceLevel {
 
 /// How a member's Raft log stores entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogProgress {
-    pub(crate) room: SpaceLevel,
+pub struct LogProgress {
+    pub room: SpaceLevel,
     /// How long its current operation has taken so far.
-    pub(crate) waited: Duration,
+    pub waited: Duration,
     /// The longest recent sync, the current one included.
-    pub(crate) sync_time: Duration,
+    pub sync_time: Duration,
 }
 
 /// The default is a member of which nothing bad is known, and that does not offer to lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Report {
-    pub(crate) log: LogProgress,
+pub struct Report {
+    pub log: LogProgress,
     /// The longest recent wait for its state machine. `None` if the member must not lead.
-    pub(crate) apply_time: Option<Duration>,
+    pub apply_time: Option<Duration>,
     /// Whether it reports a stalled disk to its operator.
-    pub(crate) is_stalled: bool,
+    pub is_stalled: bool,
     /// From a leader: whether its cluster makes no progress at the moment, so that no TTL may run.
-    pub(crate) is_paused: bool,
+    pub is_paused: bool,
     /// From a leader: why no node of its cluster is ready. From another member: set if its leader has given
     /// it no service for long.
-    pub(crate) outage: Option<String>,
+    pub outage: Option<String>,
     /// The other voters that have just answered the member, if it was asked for them.
-    pub(crate) reaches: Option<BTreeMap<u64, LogProgress>>,
+    pub reaches: Option<BTreeMap<u64, LogProgress>>,
 }
 
 impl Report {
     /// Whether the member has too little room to take writes as the leader. A member that must not lead
     /// for another reason counts too, unless it has ample room.
-    pub(crate) fn is_short_of_space(&self) -> bool {
+    pub fn is_short_of_space(&self) -> bool {
         match self.log.room {
             SpaceLevel::Nothing | SpaceLevel::Deletes => true,
             SpaceLevel::Writes => self.apply_time.is_none(),

@@ -7,7 +7,7 @@ use crate::model::entry::Outcome;
 
 /// The result of a write. The `String` of a variant describes the cause for the client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WriteResult {
+pub enum WriteResult {
     /// It is durable on a majority and applied on the leader.
     Written {
         /// Its index in the log.

@@ -7,43 +7,43 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Writes to the Raft log: the time to write one batch of changes, including its sync.
-pub(crate) static LOG_WRITES: DurationHistogram = DurationHistogram::new();
+pub static LOG_WRITES: DurationHistogram = DurationHistogram::new();
 /// `fdatasync` of the Raft log, which takes most of the time of a write.
-pub(crate) static LOG_SYNCS: DurationHistogram = DurationHistogram::new();
+pub static LOG_SYNCS: DurationHistogram = DurationHistogram::new();
 /// Checkpoints of SQLite's write-ahead log that found pages in it and reset it.
-pub(crate) static CHECKPOINTS: DurationHistogram = DurationHistogram::new();
+pub static CHECKPOINTS: DurationHistogram = DurationHistogram::new();
 /// Snapshots made: what was applied became durable, so that the Raft log may be shortened.
-pub(crate) static SNAPSHOTS_MADE: DurationHistogram = DurationHistogram::new();
+pub static SNAPSHOTS_MADE: DurationHistogram = DurationHistogram::new();
 /// Snapshots that another node got and installed.
-pub(crate) static SNAPSHOTS_SENT: DurationHistogram = DurationHistogram::new();
+pub static SNAPSHOTS_SENT: DurationHistogram = DurationHistogram::new();
 /// Snapshots of the leader that replaced this node's state.
-pub(crate) static SNAPSHOTS_INSTALLED: DurationHistogram = DurationHistogram::new();
+pub static SNAPSHOTS_INSTALLED: DurationHistogram = DurationHistogram::new();
 /// Digests of all data, computed for a comparison with other members.
-pub(crate) static COMPARISONS: DurationHistogram = DurationHistogram::new();
+pub static COMPARISONS: DurationHistogram = DurationHistogram::new();
 /// Backups that a client downloaded completely.
-pub(crate) static BACKUPS: DurationHistogram = DurationHistogram::new();
+pub static BACKUPS: DurationHistogram = DurationHistogram::new();
 /// Backups that were not made, or not downloaded completely.
-pub(crate) static BACKUPS_FAILED: Count = Count::new();
+pub static BACKUPS_FAILED: Count = Count::new();
 /// When a backup of this node was last verified and kept, in seconds since 1970; 0 if never.
-pub(crate) static LAST_BACKUP: Count = Count::new();
+pub static LAST_BACKUP: Count = Count::new();
 /// How often this node learnt of a new leader, itself included.
-pub(crate) static LEADER_CHANGES: Count = Count::new();
+pub static LEADER_CHANGES: Count = Count::new();
 /// Lines of the text log that an output refused, or that were dropped from its full queue.
-pub(crate) static LOG_LINES_LOST: Count = Count::new();
+pub static LOG_LINES_LOST: Count = Count::new();
 /// Connections to the API that are open.
-pub(crate) static CONNECTIONS: Count = Count::new();
+pub static CONNECTIONS: Count = Count::new();
 /// The maximum number of connections to the API.
-pub(crate) static CONNECTION_LIMIT: Count = Count::new();
+pub static CONNECTION_LIMIT: Count = Count::new();
 /// Watches that wait or stream.
-pub(crate) static WATCHERS: Count = Count::new();
+pub static WATCHERS: Count = Count::new();
 /// Changes that were sent to watchers.
-pub(crate) static CHANGES_SENT: Count = Count::new();
+pub static CHANGES_SENT: Count = Count::new();
 /// TLS handshakes with clients that failed or timed out.
-pub(crate) static HANDSHAKES_FAILED: Count = Count::new();
+pub static HANDSHAKES_FAILED: Count = Count::new();
 /// When the certificate that clients see expires, in seconds since 1970; 0 without TLS.
-pub(crate) static CERTIFICATE_EXPIRY: Count = Count::new();
+pub static CERTIFICATE_EXPIRY: Count = Count::new();
 /// When the certificate that other nodes see expires, in the same form.
-pub(crate) static PEER_CERTIFICATE_EXPIRY: Count = Count::new();
+pub static PEER_CERTIFICATE_EXPIRY: Count = Count::new();
 
 /// Upper bounds of the buckets, in nanoseconds. They range from 0.1 ms, for a read from memory, to
 /// 30 s, the timeout of a request.
@@ -69,42 +69,42 @@ const BOUNDS: [u64; 17] = [
 
 /// A counter or a gauge.
 #[derive(Debug, Default)]
-pub(crate) struct Count(AtomicU64);
+pub struct Count(AtomicU64);
 
 impl Count {
     /// Creates a count of zero.
     #[must_use]
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
     /// Adds one.
-    pub(crate) fn inc(&self) {
+    pub fn inc(&self) {
         self.0.fetch_add(1, Relaxed);
     }
 
     /// Sets the number.
-    pub(crate) fn set(&self, number: u64) {
+    pub fn set(&self, number: u64) {
         self.0.store(number, Relaxed);
     }
 
     /// Adds one. Dropping the returned guard subtracts one.
     #[must_use]
-    pub(crate) fn inc_guard(&'static self) -> CountGuard {
+    pub fn inc_guard(&'static self) -> CountGuard {
         self.inc();
         CountGuard(self)
     }
 
     /// The number now.
     #[must_use]
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
 /// Subtracts one from its count when it is dropped; see [`Count::inc_guard`].
 #[derive(Debug)]
-pub(crate) struct CountGuard(&'static Count);
+pub struct CountGuard(&'static Count);
 
 impl Drop for CountGuard {
     fn drop(&mut self) {
@@ -114,7 +114,7 @@ impl Drop for CountGuard {
 
 /// A histogram of durations.
 #[derive(Debug, Default)]
-pub(crate) struct DurationHistogram {
+pub struct DurationHistogram {
     /// One count per bucket. A time belongs to the first bound that is greater than or equal to the
     /// time. The last bucket counts the times above all bounds.
     counts: [AtomicU64; BOUNDS.len() + 1],
@@ -123,14 +123,14 @@ pub(crate) struct DurationHistogram {
 
 /// A histogram as `/metrics` shows it.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     /// All times together, in seconds.
     pub sum: f64,
     /// The number of recorded times.
     pub count: u64,
     /// Each bucket's upper bound in seconds, with the number of times that were above the previous
     /// bound and at most this bound. The last bound is infinite.
-    pub(crate) buckets: Vec<(f64, u64)>,
+    pub buckets: Vec<(f64, u64)>,
 }
 
 impl DurationHistogram {
@@ -144,7 +144,7 @@ impl DurationHistogram {
     }
 
     /// Records one event that took `time`.
-    pub(crate) fn observe(&self, time: Duration) {
+    pub fn observe(&self, time: Duration) {
         // A time above 584 years saturates and does not wrap around.
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS.iter().position(|bound| nanoseconds <= *bound);
@@ -155,7 +155,7 @@ impl DurationHistogram {
     /// Reads the whole histogram. A concurrent event may be in one number and not yet in another.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
-    pub(crate) fn histogram(&self) -> Histogram {
+    pub fn histogram(&self) -> Histogram {
         let bounds = BOUNDS.iter().map(|bound| *bound as f64 / 1e9);
         let bounds = bounds.chain([f64::INFINITY]);
         let counts = self.counts.iter().map(|count| count.load(Relaxed));

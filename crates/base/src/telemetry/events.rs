@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    const CATALOG: &str = include_str!("../../systemd/aspen.catalog");
+    const CATALOG: &str = include_str!("../../../../systemd/aspen.catalog");
 
     /// One entry of the catalog: its header fields, and the text below them.
     #[derive(Default)]
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn the_lines_of_the_guide_are_emitted_as_written() {
-        let lines = crate::telemetry::tests::text_of("info", || {
-            storage_initialized(crate::Backend::Sqlite);
+        let lines = crate::telemetry::testing::text_of("info", || {
+            storage_initialized(crate::config::values::Backend::Sqlite);
             state_machine_loaded(Some(1234));
             state_machine_loaded(None);
         });

@@ -10,14 +10,16 @@
 //! Call [`flush`] before the process ends.
 
 mod captured;
-pub(crate) mod counters;
-pub(crate) mod events;
+pub mod counters;
+pub mod events;
 mod file;
 mod journal;
 mod queue;
-pub(crate) mod rate_limit;
-pub(crate) mod recent_events;
-pub(crate) mod storage_failure;
+pub mod rate_limit;
+pub mod recent_events;
+pub mod storage_failure;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
@@ -37,7 +39,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-pub(crate) use text::{visible, visible_json, visible_lines};
+pub use text::{visible, visible_json, visible_lines};
 use tracing::Subscriber;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
@@ -54,7 +56,7 @@ static OUTPUTS: OnceLock<Vec<Queue>> = OnceLock::new();
 
 /// Why the log cannot be set up or changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TelemetryError {
+pub enum TelemetryError {
     /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
@@ -90,7 +92,7 @@ fn file_advice(error: &io::Error) -> &'static str {
 impl TelemetryError {
     /// The exit code for this error.
     #[must_use]
-    pub(crate) fn exit(&self) -> Exit {
+    pub fn exit(&self) -> Exit {
         match self {
             Self::Filter(_) => Exit::Config,
             Self::File { source, .. } => Exit::of_io(source),
@@ -102,14 +104,14 @@ impl TelemetryError {
 
 /// A duration in whole milliseconds, the unit of logs, settings and answers.
 #[must_use]
-pub(crate) fn milliseconds(time: Duration) -> u64 {
+pub fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error and what caused it, in one line: `Display` of an error never
 /// repeats its source, so a log line needs both.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Chain<'a>(pub &'a (dyn Error + 'static));
+pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -129,7 +131,7 @@ impl fmt::Display for Chain<'_> {
 
 /// What can be changed about the log while the node runs. Clones change the same log.
 #[derive(Clone)]
-pub(crate) struct LoggingHandle {
+pub struct LoggingHandle {
     filter: reload::Handle<Targets, Registry>,
     file: Option<(Arc<TextLogFile>, Queue)>,
 }
@@ -140,7 +142,7 @@ impl LoggingHandle {
     /// # Errors
     ///
     /// When the filter is invalid; the previous filter stays.
-    pub(crate) fn set_filter(&self, filter: &str) -> Result<(), TelemetryError> {
+    pub fn set_filter(&self, filter: &str) -> Result<(), TelemetryError> {
         let filter = log_filter::parse(filter)?;
         self.filter.reload(filter).map_err(TelemetryError::Reload)
     }
@@ -152,7 +154,7 @@ impl LoggingHandle {
     ///
     /// When the file cannot be opened; the file that was open stays in use. Also when the second
     /// has passed; the file may then still be opened later.
-    pub(crate) fn reopen_file(&self) -> Result<(), TelemetryError> {
+    pub fn reopen_file(&self) -> Result<(), TelemetryError> {
         let Some((file, queue)) = &self.file else {
             return Ok(());
         };
@@ -175,13 +177,13 @@ impl LoggingHandle {
 
 /// Whether `init_section` has succeeded in this process.
 #[must_use]
-pub(crate) fn is_set_up() -> bool {
+pub fn is_set_up() -> bool {
     OUTPUTS.get().is_some()
 }
 
 /// Waits, for a limited time, until all logged lines are written. Call this before the process
 /// ends, or its last lines may be missing.
-pub(crate) fn flush() {
+pub fn flush() {
     let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush(end);
@@ -191,7 +193,7 @@ pub(crate) fn flush() {
 /// Like `flush`, but skips an output that is still stalled since an earlier flush timed out. Call
 /// this before an operation is reported as done, because an operator or a script may then search
 /// for the operation's log lines.
-pub(crate) fn flush_unless_stuck() {
+pub fn flush_unless_stuck() {
     let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush_unless_stuck(end);
@@ -200,7 +202,7 @@ pub(crate) fn flush_unless_stuck() {
 
 /// Calls [`flush`] when it is dropped.
 #[derive(Debug)]
-pub(crate) struct FlushOnDrop;
+pub struct FlushOnDrop;
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {
@@ -212,7 +214,7 @@ impl Drop for FlushOnDrop {
 /// second at most for a slow reader, unless no thread can be started. If standard error goes to the
 /// journal, each line begins with its priority, as in `sd-daemon(3)`. Control characters are
 /// escaped: the error may hold text from elsewhere, such as a node that `aspenctl` asked.
-pub(crate) fn print_failure(program: &str, error: &(dyn Error + 'static)) {
+pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     let priority = if journal::is_stderr() { "<3>" } else { "" };
     let text = format!("{program}: {}", Chain(error));
     let text: String = text
@@ -236,7 +238,7 @@ pub(crate) fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 
 /// Whether the log is text on standard error. That folds each message into one line, from which no
 /// setting or command can be copied.
-pub(crate) fn folds_lines(settings: &LogSection) -> bool {
+pub fn folds_lines(settings: &LogSection) -> bool {
     let (main, _) = main_output(settings.format, journal::is_stderr, journal::check_socket);
     matches!(main, MainOutput::Text)
 }
@@ -250,7 +252,7 @@ pub(crate) fn folds_lines(settings: &LogSection) -> bool {
 /// # Errors
 ///
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
-pub(crate) fn init_section(settings: &LogSection) -> Result<LoggingHandle, TelemetryError> {
+pub fn init_section(settings: &LogSection) -> Result<LoggingHandle, TelemetryError> {
     let filter = log_filter::parse(&settings.filter)?;
     let (main, journal_error) =
         main_output(settings.format, journal::is_stderr, journal::check_socket);
@@ -433,4 +435,4 @@ where
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -9,21 +9,21 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of lines about one subject in one interval of a [`ReasonLimit`].
-pub(crate) const MAX_LINES_PER_SUBJECT: usize = 8;
+pub const MAX_LINES_PER_SUBJECT: usize = 8;
 
 /// The maximum number of remembered subjects: unknown hosts can connect from any address.
-pub(crate) const MAX_SUBJECTS: usize = 256;
+pub const MAX_SUBJECTS: usize = 256;
 
 /// Allows one line in each interval, and counts the lines that it suppresses.
 #[derive(Debug)]
-pub(crate) struct RateLimit {
+pub struct RateLimit {
     interval: Duration,
     last: Option<Instant>,
     suppressed: u64,
 }
 
 impl RateLimit {
-    pub(crate) const fn new(interval: Duration) -> Self {
+    pub const fn new(interval: Duration) -> Self {
         Self {
             interval,
             last: None,
@@ -33,7 +33,7 @@ impl RateLimit {
 
     /// Returns `None` if the line must be suppressed. Otherwise begins a new interval, and returns
     /// how many lines were suppressed in the previous one.
-    pub(crate) fn allow(&mut self) -> Option<u64> {
+    pub fn allow(&mut self) -> Option<u64> {
         if self.last.is_some_and(|at| at.elapsed() < self.interval) {
             self.suppressed += 1;
             return None;
@@ -45,7 +45,7 @@ impl RateLimit {
 
 /// The decision whether to log a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LogDecision {
+pub enum LogDecision {
     /// The reason is new for this subject: log the line.
     New,
     /// The reason was already logged for this subject in this interval. Digits are not compared.
@@ -58,7 +58,7 @@ pub(crate) enum LogDecision {
 /// The limit is needed because a subject, such as an unknown host, can cause any number of messages
 /// and can choose a part of their text.
 #[derive(Debug)]
-pub(crate) struct ReasonLimit {
+pub struct ReasonLimit {
     interval: Duration,
     subjects: BTreeMap<String, Logged>,
 }
@@ -72,7 +72,7 @@ struct Logged {
 }
 
 impl ReasonLimit {
-    pub(crate) const fn new(interval: Duration) -> Self {
+    pub const fn new(interval: Duration) -> Self {
         Self {
             interval,
             subjects: BTreeMap::new(),
@@ -80,7 +80,7 @@ impl ReasonLimit {
     }
 
     /// Decides whether to log a line with this reason. [`LogDecision::New`] counts as logged.
-    pub(crate) fn check(&mut self, subject: &str, cause: &str) -> LogDecision {
+    pub fn check(&mut self, subject: &str, cause: &str) -> LogDecision {
         let interval = self.interval;
         self.subjects
             .retain(|_, logged| logged.began.elapsed() < interval);
@@ -107,7 +107,7 @@ impl ReasonLimit {
 
     /// Forgets the reasons that were logged about `subject`, so that they count as new again. The
     /// lines still count towards [`MAX_LINES_PER_SUBJECT`].
-    pub(crate) fn forget(&mut self, subject: &str) {
+    pub fn forget(&mut self, subject: &str) {
         if let Some(logged) = self.subjects.get_mut(subject) {
             logged.reasons.clear();
         }
@@ -116,7 +116,7 @@ impl ReasonLimit {
 
 /// Removes the digits from a reason. Two reasons then count as the same if they differ only in
 /// times, counts, or a number that an unknown host chose.
-pub(crate) fn without_digits(text: &str) -> String {
+pub fn without_digits(text: &str) -> String {
     text.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
 

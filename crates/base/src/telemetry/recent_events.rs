@@ -17,7 +17,7 @@ static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
 
 /// An event as it was logged.
 #[derive(Clone, Debug)]
-pub(crate) struct RecentEvent {
+pub struct RecentEvent {
     /// When the event was logged.
     pub at: SystemTime,
     /// Its severity.
@@ -28,7 +28,7 @@ pub(crate) struct RecentEvent {
 
 /// The last events of this process that the filter let through, the newest first.
 #[must_use]
-pub(crate) fn recent() -> Vec<RecentEvent> {
+pub fn recent() -> Vec<RecentEvent> {
     RECENT.lock().iter().cloned().collect()
 }
 
@@ -72,7 +72,8 @@ impl Visit for ShouldKeep {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{captured, log_error_with_source};
+    use super::super::testing::captured;
+    use super::super::tests::log_error_with_source;
     use super::*;
 
     #[test]

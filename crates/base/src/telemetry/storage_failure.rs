@@ -7,7 +7,7 @@ use super::events;
 
 /// What has failed. docs/operate/troubleshooting.md says what an operator does about each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     Read,
     Scrub,
     Compaction,
@@ -52,7 +52,7 @@ impl Operation {
 }
 
 /// Logs that `operation` has failed at `path`: a file, or the data directory if the file is unknown.
-pub(crate) fn report(operation: Operation, path: &Path, reason: &dyn Display) {
+pub fn report(operation: Operation, path: &Path, reason: &dyn Display) {
     let name = operation.name();
     let path = path.display();
     // A macro, because `tracing` needs a constant level and target.
@@ -117,7 +117,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::telemetry::tests::json_of;
+    use crate::telemetry::testing::json_of;
 
     const PATH: &str = "/data/file";
     const READS: &str = "aspen::raft::router";
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_manual_explains_every_operation() {
-        let page = include_str!("../../docs/operate/troubleshooting.md");
+        let page = include_str!("../../../../docs/operate/troubleshooting.md");
         for (_, name, ..) in ALL {
             assert!(page.contains(&format!("`{name}`")), "{name}");
         }

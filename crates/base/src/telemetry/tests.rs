@@ -1,67 +1,12 @@
-//! Tests of the log as a whole, and the capture that the other tests use.
+//! Tests of the log as a whole.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use super::*;
 use std::fs;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard};
 
-/// A writer that keeps its output in memory.
-#[derive(Clone, Default)]
-struct Buffer(Arc<Mutex<Vec<u8>>>);
-
-impl Buffer {
-    fn text(&self) -> String {
-        String::from_utf8(self.bytes().clone()).unwrap()
-    }
-
-    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap()
-    }
-}
-
-impl io::Write for Buffer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.bytes().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// What text output shows of the events that `emit` emits.
-pub(super) fn captured(filter: &str, colours: bool, emit: impl FnOnce()) -> String {
-    let kept = Buffer::default();
-    let writer = kept.clone();
-    let main = text_output(move || writer.clone(), colours);
-    let (subscriber, _handle) = assemble(log_filter::parse(filter).unwrap(), main, None).unwrap();
-    tracing::subscriber::with_default(subscriber, emit);
-    kept.text()
-}
-
-/// The same in lines, without colours and without the time and the space after it.
-pub(crate) fn text_of(filter: &str, emit: impl FnOnce()) -> Vec<String> {
-    untimed(&captured(filter, false, emit))
-}
-
-/// What JSON output shows of the events that `emit` emits.
-pub(crate) fn json_of(emit: impl FnOnce()) -> Vec<serde_json::Value> {
-    let kept = Buffer::default();
-    let writer = kept.clone();
-    let main = json_output(move || writer.clone());
-    let (subscriber, _handle) = assemble(log_filter::parse("info").unwrap(), main, None).unwrap();
-    tracing::subscriber::with_default(subscriber, emit);
-    let text = kept.text();
-    let objects = text.lines().map(|line| serde_json::from_str(line).unwrap());
-    objects.collect()
-}
-
-fn untimed(text: &str) -> Vec<String> {
-    let after_time = |line: &str| line.split_once("Z ").unwrap().1.to_owned();
-    text.lines().map(after_time).collect()
-}
+use super::testing::{Buffer, json_of, untimed};
 
 #[test]
 fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
@@ -97,7 +42,7 @@ fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
 #[test]
 fn json_is_one_object_a_line_with_every_field() {
     let objects = json_of(|| {
-        events::storage_initialized(crate::Backend::Sqlite);
+        events::storage_initialized(crate::config::values::Backend::Sqlite);
         tracing::info!(target: "aspen", ASPEN_KEYS = 7_u64, "two\nlines");
     });
     assert_eq!(objects.len(), 2);
@@ -223,7 +168,7 @@ fn a_process_that_logs() {
         file: Some(file),
     };
     init_section(&options).unwrap();
-    events::storage_initialized(crate::Backend::Sqlite);
+    events::storage_initialized(crate::config::values::Backend::Sqlite);
     tracing::info!(target: "aspen", "Going on");
     assert!(matches!(
         init_section(&options),

@@ -176,7 +176,7 @@ impl Visit for EventText {
 /// Returns `text` on one line, without characters that control a terminal: these are escaped as in
 /// source code, for example `\n` for a line break.
 #[must_use]
-pub(crate) fn visible(text: &str) -> String {
+pub fn visible(text: &str) -> String {
     let mut shown = String::new();
     // Writing to a String does not fail.
     let _ = Escaped(&mut shown).write_str(text);
@@ -185,13 +185,13 @@ pub(crate) fn visible(text: &str) -> String {
 
 /// Like `visible`, but keeps line breaks.
 #[must_use]
-pub(crate) fn visible_lines(text: &str) -> String {
+pub fn visible_lines(text: &str) -> String {
     text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the same JSON without characters that control a terminal. `serde_json` escapes only those of
 /// ASCII. The others can occur only within strings, where an escape has the same meaning.
-pub(crate) fn visible_json(json: String) -> String {
+pub fn visible_json(json: String) -> String {
     if json.bytes().fold(0, u8::max) < 0x7f {
         return json;
     }
@@ -232,7 +232,7 @@ impl Write for Escaped<'_> {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-    use super::super::tests::{captured, text_of};
+    use super::super::testing::{captured, text_of};
     use super::*;
 
     #[test]

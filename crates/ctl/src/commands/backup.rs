@@ -21,20 +21,20 @@ use time::macros::format_description;
 
 use self::space::NodeDisk;
 use super::verify_backup::{self, VerifiedBackup};
-use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
-use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file::{complete, create};
-use crate::ctl::files::spool;
-use crate::ctl::{output, progress};
-use crate::datafile::reader::Source;
-use crate::fs::temporary_file::{self, TemporaryFile};
-use crate::fs::{attributes_and_quota, durable, names, shell_quote};
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
-use crate::model::raft_metadata::LogId;
-use crate::sqlite;
-use crate::sqlite::vfs::arriving_pages::ArrivingPages;
+use crate::connection::client::{Client, HttpRequest, request_in_parallel};
+use crate::connection::discover_members::status_of;
+use crate::error::CtlError;
+use crate::files::output_file::{complete, create};
+use crate::files::spool;
+use crate::{output, progress};
+use aspen_base::fs::temporary_file::{self, TemporaryFile};
+use aspen_base::fs::{attributes_and_quota, durable, names, shell_quote};
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::sqlite;
+use aspen_migration::sqlite::vfs::arriving_pages::ArrivingPages;
 
 /// The prefix of the names of backups in a directory.
 const PREFIX: &str = "aspen-";

@@ -4,12 +4,12 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::wait_migration::migration_progress;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::MemberReports;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::protocol::api::requests::{Lead, NewMember, Role};
-use crate::protocol::api::responses::{Leader, Member, Members};
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::discover_members::MemberReports;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::protocol::api::requests::{Lead, NewMember, Role};
+use aspen_base::protocol::api::responses::{Leader, Member, Members};
 
 /// Whether a node reports that it is ready; `false` also if it does not answer.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {

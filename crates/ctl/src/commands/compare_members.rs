@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::ctl::connection::client::{Client, HttpRequest, parse_response, request_in_parallel};
-use crate::ctl::connection::discover_members::{MemberReports, status_of};
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::protocol::api::responses::{Digest, NODE_ID_HEADER};
-use crate::telemetry;
+use crate::connection::client::{Client, HttpRequest, parse_response, request_in_parallel};
+use crate::connection::discover_members::{MemberReports, status_of};
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::protocol::api::responses::{Digest, NODE_ID_HEADER};
+use aspen_base::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the
 /// data.

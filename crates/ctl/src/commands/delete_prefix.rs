@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::listing::Listing;
 use super::pipeline;
-use crate::ctl::connection::client::{Client, HttpRequest, encoded};
-use crate::ctl::error::CtlError;
-use crate::ctl::{output, progress};
-use crate::protocol::api::responses::BatchDone;
-use crate::telemetry::Chain;
+use crate::connection::client::{Client, HttpRequest, encoded};
+use crate::error::CtlError;
+use crate::{output, progress};
+use aspen_base::protocol::api::responses::BatchDone;
+use aspen_base::telemetry::Chain;
 
 /// Returns whether any key was deleted.
 pub(super) fn run(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {

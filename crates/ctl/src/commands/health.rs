@@ -7,12 +7,12 @@ use std::path::Path;
 use serde_json::json;
 
 use super::cluster::not_ready;
-use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::protocol::api::responses::Ready;
-use crate::telemetry::Chain;
+use crate::connection::client::{Client, HttpRequest};
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
+use aspen_base::protocol::api::responses::Ready;
+use aspen_base::telemetry::Chain;
 
 /// Every failure means "not ready", because Docker gives other exit codes than 1 other meanings.
 pub(crate) fn health(variables: &[(OsString, OsString)], json: bool) -> Result<bool, CtlError> {

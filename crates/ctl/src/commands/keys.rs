@@ -11,17 +11,17 @@ use serde_json::json;
 
 use super::delete_prefix;
 use super::listing::{Fields, Listing};
-use crate::ctl::connection::client::{Client, HttpRequest, key_path};
-use crate::ctl::error::CtlError;
-use crate::ctl::files::{output_file, spool};
-use crate::ctl::{output, progress};
-use crate::input::path::visible_path;
-use crate::input::{quantity, standard_stream};
-use crate::model::limits::{self, MAX_VALUE_BYTES};
-use crate::protocol::api::corruption::CORRUPT;
-use crate::protocol::api::requests::{Batch, Expectation, Pair, Set};
-use crate::protocol::api::responses::{BatchDone, KeyValue, Removed, Written};
-use crate::telemetry;
+use crate::connection::client::{Client, HttpRequest, key_path};
+use crate::error::CtlError;
+use crate::files::{output_file, spool};
+use crate::{output, progress};
+use aspen_base::input::path::visible_path;
+use aspen_base::input::{quantity, standard_stream};
+use aspen_base::model::limits::{self, MAX_VALUE_BYTES};
+use aspen_base::protocol::api::corruption::CORRUPT;
+use aspen_base::protocol::api::requests::{Batch, Expectation, Pair, Set};
+use aspen_base::protocol::api::responses::{BatchDone, KeyValue, Removed, Written};
+use aspen_base::telemetry;
 
 /// The number of keys in one batch of an import. The API's limit is a little higher.
 pub(super) const KEYS_PER_REQUEST: usize = 1000;
@@ -30,7 +30,7 @@ pub(super) const KEYS_PER_REQUEST: usize = 1000;
 #[derive(Args, Debug)]
 pub(crate) struct GetOptions {
     /// The key
-    #[arg(value_parser = crate::ctl::parse_key)]
+    #[arg(value_parser = crate::parse_key)]
     key: String,
     /// Read from one node, without a majority; the data may be out of date
     #[arg(long)]
@@ -44,7 +44,7 @@ pub(crate) struct GetOptions {
 #[derive(Args, Debug)]
 pub(crate) struct PutOptions {
     /// The key
-    #[arg(value_parser = crate::ctl::parse_key)]
+    #[arg(value_parser = crate::parse_key)]
     key: String,
     /// The value; - reads it from standard input
     #[arg(allow_hyphen_values = true)]
@@ -71,7 +71,7 @@ pub(super) fn parse_ttl(text: &str) -> Result<u32, String> {
 #[derive(Args, Debug)]
 pub(crate) struct DeleteOptions {
     /// The key
-    #[arg(value_parser = crate::ctl::parse_key, required_unless_present = "prefix")]
+    #[arg(value_parser = crate::parse_key, required_unless_present = "prefix")]
     key: Option<String>,
     /// Delete all keys with this prefix (`list PREFIX` shows them); asks first on a terminal, and always
     /// if the prefix has no letter or digit

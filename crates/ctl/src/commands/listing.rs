@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::ctl::connection::client::{Client, HttpRequest, encoded};
-use crate::ctl::error::CtlError;
-use crate::protocol::api::responses::{KeyCount, KeyPage, KeyValue, Page};
-use crate::protocol::api::watch::{self, Changes};
-use crate::sqlite::pair_spool::PairSpool;
+use crate::connection::client::{Client, HttpRequest, encoded};
+use crate::error::CtlError;
+use aspen_base::protocol::api::responses::{KeyCount, KeyPage, KeyValue, Page};
+use aspen_base::protocol::api::watch::{self, Changes};
+use aspen_migration::sqlite::pair_spool::PairSpool;
 
 /// The API's limit for a page.
 const PAGE_KEYS: usize = 1000;

@@ -15,12 +15,12 @@ use nix::sys::signal::Signal;
 use signal_hook::consts::SIGINT;
 
 use super::keys::parse_ttl;
-use crate::ctl::connection::client::{Client, HttpRequest, failed_write, key_path};
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::input::quantity;
-use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
-use crate::protocol::api::responses::KeyValue;
+use crate::connection::client::{Client, HttpRequest, failed_write, key_path};
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::input::quantity;
+use aspen_base::os::process_tree::{ProcessTree, exit_at_stop_signals};
+use aspen_base::protocol::api::responses::KeyValue;
 
 /// The part of the TTL without a renewal after which the command gets SIGKILL. It gets SIGTERM at
 /// [`LOST_AT`].
@@ -33,7 +33,7 @@ const NOTICE_AFTER: Duration = Duration::from_secs(1);
 #[derive(Args, Debug)]
 pub(crate) struct LockOptions {
     /// The key to use as the lock
-    #[arg(value_parser = crate::ctl::parse_key)]
+    #[arg(value_parser = crate::parse_key)]
     name: String,
     /// The lock expires this long after its last renewal, for example if its holder dies
     #[arg(long, value_name = "SECONDS", default_value = "15", value_parser = parse_ttl)]

@@ -10,13 +10,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::{MemberReports, status_of};
-use crate::ctl::error::CtlError;
-use crate::ctl::{output, progress};
-use crate::os::threads;
-use crate::protocol::api::corruption::Scrubbed;
-use crate::protocol::api::responses::{Compacted, Status};
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::discover_members::{MemberReports, status_of};
+use crate::error::CtlError;
+use crate::{output, progress};
+use aspen_base::os::threads;
+use aspen_base::protocol::api::corruption::Scrubbed;
+use aspen_base::protocol::api::responses::{Compacted, Status};
 
 /// How often a node is asked how far its compaction or its scrub is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::panic::resume_unwind;
 use std::thread::{Scope, ScopedJoinHandle, scope};
 
-use crate::ctl::error::CtlError;
-use crate::os::threads;
+use crate::error::CtlError;
+use aspen_base::os::threads;
 
 /// While the node applies one write, it logs the next one, and a third is on its way.
 const MAX_WRITES: usize = 3;

@@ -14,35 +14,35 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::files::spool::InputStream;
-use crate::ctl::output;
-use crate::ctl::progress::Steps;
-use crate::datafile::reader::Source;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::input::address::is_address;
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
-use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::detect::summary::DataSummary;
-use crate::migration::history::{Record, RunInfo};
-use crate::migration::live;
-use crate::migration::progress::Control;
-use crate::model::raft_metadata::LogId;
-use crate::model::rfc3339;
-use crate::os::own_unit;
-use crate::protocol::advice::MEMBER_FILE;
-use crate::raft::identity::recovery_record::RecoveryRecord;
-use crate::raft::{self, Predecessors};
-use crate::recovery::new_cluster;
-use crate::recovery::new_cluster::NewCluster;
-use crate::recovery::restore::{self, NotRestorable};
-use crate::rows::kind::FileKind;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::files::spool::InputStream;
+use crate::output;
+use crate::progress::Steps;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::input::address::is_address;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::model::rfc3339;
+use aspen_base::os::own_unit;
+use aspen_base::protocol::advice::MEMBER_FILE;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::convert::{Conversion, Converted, IfExists, convert_with};
+use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
+use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::migration::history::{Record, RunInfo};
+use aspen_migration::migration::live;
+use aspen_migration::migration::progress::Control;
+use aspen_migration::rows::kind::FileKind;
+use aspen_node::raft::identity::recovery_record::RecoveryRecord;
+use aspen_node::raft::{self, Predecessors};
+use aspen_node::recovery::new_cluster;
+use aspen_node::recovery::new_cluster::NewCluster;
+use aspen_node::recovery::restore::{self, NotRestorable};
 
 /// The default of `cluster.peer_listen`.
 pub(crate) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
@@ -81,7 +81,7 @@ pub(crate) struct RestoreOptions {
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "data_dir")]
     pub(crate) node_id: Option<u64>,
     /// The address at which the other nodes will reach this node
-    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN, requires = "data_dir")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::parse_address, default_value = DEFAULT_PEER_LISTEN, requires = "data_dir")]
     pub(crate) peer: String,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct NewClusterOptions {
     #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
     /// The address at which the other nodes will reach this node [default: its present address]
-    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::parse_address)]
     peer: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]

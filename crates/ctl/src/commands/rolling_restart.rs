@@ -22,13 +22,13 @@ use serde_json::json;
 use super::cluster::is_ready;
 use super::compare_members::compare;
 use super::wait_migration::until_settled;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::{MemberReports, status_of};
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::net::local_peer::is_local;
-use crate::protocol::api::requests::Lead;
-use crate::protocol::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::discover_members::{MemberReports, status_of};
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::net::local_peer::is_local;
+use aspen_base::protocol::api::requests::Lead;
+use aspen_base::protocol::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
 
 /// The interval between polls of a node.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(crate) struct RollingOptions {
     #[arg(long)]
     dry_run: bool,
     /// Seconds to wait for each step: until a node may restart, hands leadership over, or is back
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = crate::input::quantity::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = aspen_base::input::quantity::seconds)]
     timeout: u64,
 }
 
@@ -479,7 +479,7 @@ fn host(endpoint: &str) -> &str {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ctl::ConnectionOptions;
+    use crate::ConnectionOptions;
 
     /// Regression: the deadline overflowed, and `aspenctl` panicked.
     #[test]

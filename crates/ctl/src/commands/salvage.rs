@@ -8,17 +8,17 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup::{self, resolve_path};
-use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file;
-use crate::ctl::{output, progress};
-use crate::datafile::reader::salvage;
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
-use crate::migration::detect::messages::corruption;
-use crate::protocol::api::responses::KeyValue;
-use crate::recovery::salvage::Salvage;
-use crate::rows::salvaged::Salvaged;
-use crate::rows::sink::StopScan;
+use crate::error::CtlError;
+use crate::files::output_file;
+use crate::{output, progress};
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
+use aspen_base::protocol::api::responses::KeyValue;
+use aspen_migration::datafile::reader::salvage;
+use aspen_migration::migration::detect::messages::corruption;
+use aspen_migration::rows::salvaged::Salvaged;
+use aspen_migration::rows::sink::StopScan;
+use aspen_node::recovery::salvage::Salvage;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]

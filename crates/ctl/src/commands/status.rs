@@ -9,15 +9,15 @@ use serde_json::json;
 
 use super::cluster::{differences, is_ready, not_ready, or_dash};
 use super::restore::join_command;
-use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
-use crate::ctl::connection::discover_members::{MemberReports, ReachableNode, gauges_of};
-use crate::ctl::connection::explore::Clusters;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::fs::shell_quote;
-use crate::model::limits::LARGE_WAL_BYTES;
-use crate::protocol::advice::{MEMBER_FILE, NEEDS_NEW_ID, NodeState, next_step};
-use crate::protocol::api::responses::{LiveMigration, Member, Members, without_node_id};
+use crate::connection::client::{Client, HttpRequest, request_in_parallel};
+use crate::connection::discover_members::{MemberReports, ReachableNode, gauges_of};
+use crate::connection::explore::Clusters;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::fs::shell_quote;
+use aspen_base::model::limits::LARGE_WAL_BYTES;
+use aspen_base::protocol::advice::{MEMBER_FILE, NEEDS_NEW_ID, NodeState, next_step};
+use aspen_base::protocol::api::responses::{LiveMigration, Member, Members, without_node_id};
 
 const NO_LEADER: &str = "no node leads: nothing can be written";
 

@@ -8,10 +8,10 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::maintenance::on_every_endpoint;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::error::CtlError;
-use crate::ctl::{output, progress};
-use crate::protocol::api::responses::LiveMigration;
+use crate::connection::client::{Client, HttpRequest};
+use crate::error::CtlError;
+use crate::{output, progress};
+use aspen_base::protocol::api::responses::LiveMigration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -6,10 +6,10 @@ use aspen_client::{Change, Event, Watch};
 use clap::Args;
 
 use super::keys::on_one_line;
-use crate::ctl::connection::client::Client;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::protocol::api::watch::ChangedKey;
+use crate::connection::client::Client;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::protocol::api::watch::ChangedKey;
 
 pub(crate) use aspen_client::internal::POLL_SECONDS;
 
@@ -20,7 +20,7 @@ pub(crate) struct WatchOptions {
     #[arg(default_value = "")]
     prefix: String,
     /// Watch exactly this key instead of a prefix
-    #[arg(long, value_parser = crate::ctl::parse_key, conflicts_with = "prefix")]
+    #[arg(long, value_parser = crate::parse_key, conflicts_with = "prefix")]
     key: Option<String>,
     /// Begin with the changes after this index [default: now]
     #[arg(long, value_name = "INDEX")]

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, request_in_parallel};
 use super::explore::{Clusters, Responses, address_of, explore, statuses};
-use crate::ctl::error::CtlError;
-use crate::protocol::api::responses::{Members, Status};
+use crate::error::CtlError;
+use aspen_base::protocol::api::responses::{Members, Status};
 
 /// The state of a node.
 pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {

@@ -12,13 +12,13 @@ use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
 use super::token::{self, ReadEnvironment};
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::config::{self, ConfigError};
-use crate::ctl::ConnectionOptions;
-use crate::ctl::error::CtlError;
-use crate::input::address;
-use crate::input::words::{self, ParseError};
+use crate::ConnectionOptions;
+use crate::error::CtlError;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
+use aspen_base::config::{self, ConfigError};
+use aspen_base::input::address;
+use aspen_base::input::words::{self, ParseError};
 
 /// The nodes to ask, and what is needed for that.
 #[derive(Default)]

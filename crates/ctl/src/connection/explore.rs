@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::ctl::error::CtlError;
-use crate::protocol::api::responses::{Member, Status};
+use crate::error::CtlError;
+use aspen_base::protocol::api::responses::{Member, Status};
 
 /// What the nodes say of themselves, by the addresses or URLs of their APIs.
 pub(crate) type Responses = BTreeMap<String, Result<Status, CtlError>>;

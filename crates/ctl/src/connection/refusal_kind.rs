@@ -1,7 +1,7 @@
 //! Classifies a node's error response once, when it arrives. The rest of `aspenctl` decides by
 //! [`RefusalKind`].
 
-use crate::protocol::api::responses::{NEWCOMER_DETAIL, NEWCOMER_UNREACHABLE};
+use aspen_base::protocol::api::responses::{NEWCOMER_DETAIL, NEWCOMER_UNREACHABLE};
 
 /// The cases of an error response that its code alone does not identify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,12 +27,12 @@ use time::OffsetDateTime;
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::input::encoding;
-use crate::input::standard_stream::or_standard_input;
-use crate::model::rfc3339;
-use crate::net::certificate;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::input::encoding;
+use aspen_base::input::standard_stream::or_standard_input;
+use aspen_base::model::rfc3339;
+use aspen_base::net::certificate;
 
 /// Which certificates `aspenctl` accepts.
 #[derive(Clone, Debug)]

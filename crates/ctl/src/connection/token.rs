@@ -6,13 +6,13 @@ use std::path::Path;
 
 use aspen_client::internal::token::BearerToken;
 
-use crate::config;
-use crate::config::settings::HttpSection;
-use crate::config::values::Secret;
-use crate::ctl::error::CtlError;
-use crate::input::invisible::Invisible;
-use crate::input::standard_stream::{self, or_standard_input};
-use crate::input::{secret, words};
+use crate::error::CtlError;
+use aspen_base::config;
+use aspen_base::config::settings::HttpSection;
+use aspen_base::config::values::Secret;
+use aspen_base::input::invisible::Invisible;
+use aspen_base::input::standard_stream::{self, or_standard_input};
+use aspen_base::input::{secret, words};
 
 /// Reads the variables of the node on this machine.
 pub(crate) type ReadEnvironment = fn() -> Vec<(OsString, OsString)>;

@@ -7,10 +7,10 @@ use std::path::Path;
 use nix::libc;
 use signal_hook::iterator::Signals;
 
-use crate::ctl::error::CtlError;
-use crate::fs::durable;
-use crate::fs::temporary_file::{TemporaryError, TemporaryFile};
-use crate::os::threads;
+use crate::error::CtlError;
+use aspen_base::fs::durable;
+use aspen_base::fs::temporary_file::{TemporaryError, TemporaryFile};
+use aspen_base::os::threads;
 
 /// Creates the temporary file for `path`, which must not exist yet; [`complete`] renames it to
 /// `path`. Replaces a temporary file that a killed program left.

@@ -13,12 +13,12 @@ use nix::libc;
 use nix::unistd::{AccessFlags, access};
 
 use super::{compressed, output_file};
-use crate::ctl::error::CtlError;
-use crate::ctl::progress;
-use crate::fs::durable;
-use crate::fs::temporary_file::TemporaryFile;
-use crate::input::standard_stream;
-use crate::telemetry::Chain;
+use crate::error::CtlError;
+use crate::progress;
+use aspen_base::fs::durable;
+use aspen_base::fs::temporary_file::TemporaryFile;
+use aspen_base::input::standard_stream;
+use aspen_base::telemetry::Chain;
 
 /// Standard input, a named pipe, or a descriptor such as the shell's `<(...)`.
 pub(crate) struct InputStream {

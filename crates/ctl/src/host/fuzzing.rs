@@ -5,8 +5,8 @@ use super::facts::wrapper;
 use super::service::backend_choice::text_with_sqlite;
 use super::systemd::unit_file::UnitSettings;
 use super::upgrade::directives;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::launch::Launch;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::launch::Launch;
 
 /// Follows `script` to its node, as it is and as a rollback would edit it.
 pub fn fuzz_wrapper(script: &str) {

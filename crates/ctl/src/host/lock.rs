@@ -12,10 +12,10 @@ use fs2::FileExt;
 
 use super::refusal::Refusal;
 use super::{systemd, wait};
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::fs::durable;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::fs::durable;
 
 const HOST_LOCK: &str = "/run/aspenctl.lock";
 const PAUSE: Duration = Duration::from_millis(100);

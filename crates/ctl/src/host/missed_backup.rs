@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use super::systemd::{UnitFacts, systemctl};
-use crate::ctl::commands::status::MissedBackup;
-use crate::fs::durable;
+use crate::commands::status::MissedBackup;
+use aspen_base::fs::durable;
 
 const SERVICE: &str = "aspen-backup.service";
 /// systemd makes this file when the timer first starts, and touches it whenever the timer elapses.

@@ -46,7 +46,7 @@ mod wait;
 use std::path::Path;
 
 use super::error::CtlError;
-use crate::fs::durable;
+use aspen_base::fs::durable;
 
 /// No unit, environment file or wrapper script is longer. A program is.
 const MAX_TEXT_BYTES: u64 = 1 << 20;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::config::ConfigError;
-use crate::os::exit::Exit;
+use aspen_base::config::ConfigError;
+use aspen_base::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
 const MANUAL_STEPS: &str = "/usr/share/doc/aspen/docs/migrate/by-hand.md";
@@ -16,7 +16,7 @@ const CURRENT_FILE: &str =
     "To write a current file, run this on a working member: aspenctl cluster-file current.toml";
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::ctl) enum Refusal {
+pub(crate) enum Refusal {
     #[error("this command reads and changes services, so it needs root: run it with sudo")]
     NotRoot,
     #[error(
@@ -52,7 +52,7 @@ pub(in crate::ctl) enum Refusal {
     UnknownWrapper(String),
     #[error(
         "this machine has several nodes. Name one at a time:{}",
-        units.iter().map(|unit| format!("\n    aspenctl {command} --unit {}", crate::fs::shell_quote::word(unit))).collect::<String>()
+        units.iter().map(|unit| format!("\n    aspenctl {command} --unit {}", aspen_base::fs::shell_quote::word(unit))).collect::<String>()
     )]
     SeveralNodes {
         command: &'static str,
@@ -104,8 +104,8 @@ pub(in crate::ctl) enum Refusal {
         "{unit} has stayed in its own unit, and this command manages only the packaged service. If its \
          data is corrupt, stop the node and run {}. To move the node into the packaged service, run: \
          aspenctl upgrade --unit {}",
-        crate::fs::shell_quote::repair(data_dir),
-        crate::fs::shell_quote::word(unit)
+        aspen_base::fs::shell_quote::repair(data_dir),
+        aspen_base::fs::shell_quote::word(unit)
     )]
     KeptUnit { unit: String, data_dir: PathBuf },
     #[error(
@@ -380,13 +380,13 @@ impl Refusal {
             ConfigError::Invalid(problems) => {
                 problems.iter().map(|it| format!("\n    {it}")).collect()
             }
-            error => crate::telemetry::Chain(error).to_string(),
+            error => aspen_base::telemetry::Chain(error).to_string(),
         };
         let unit = unit.to_owned();
         Self::Settings { unit, reason }
     }
 
-    pub(in crate::ctl) fn exit(&self) -> u8 {
+    pub(crate) fn exit(&self) -> u8 {
         let exit = match self {
             Self::OfMember { exit, .. } => return *exit,
             Self::NoIntactMajority(_)
@@ -465,7 +465,7 @@ impl Refusal {
 }
 
 /// One message for all of them.
-pub(in crate::ctl) fn message(refusals: &[Refusal]) -> String {
+pub(crate) fn message(refusals: &[Refusal]) -> String {
     if let [only] = refusals {
         return format!("{only}\nNothing was changed.");
     }

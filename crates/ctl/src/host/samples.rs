@@ -10,12 +10,12 @@ use super::facts::start::Space;
 use super::service::PackagedService;
 use super::setup::own_service::OwnService;
 use super::upgrade_record::UpgradeRecord;
-use crate::config::LoadedConfig;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::launch::Launch;
-use crate::migration::detect::summary::DataSummary;
-use crate::model::raft_metadata::{Membership, NodeAddress};
-use crate::rows::kind::FileKind;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::launch::Launch;
+use aspen_base::model::raft_metadata::{Membership, NodeAddress};
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::rows::kind::FileKind;
 
 pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";
@@ -23,6 +23,7 @@ pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";
 /// A record that release 0.5.0 has written, such as `kv-upgraded`.
 pub(super) fn record(name: &str) -> UpgradeRecord {
     let path = format!("tests/fixtures/release-0.5.0/machines/{name}.note.json");
+    let path = common::paths::repository().join(path);
     let bytes = std::fs::read(common::paths::repository().join(path)).unwrap();
     UpgradeRecord::parse(&bytes).unwrap()
 }

@@ -18,12 +18,12 @@ use super::facts::files::FileListing;
 use super::refusal::Refusal;
 use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
 use super::systemd::unit_file::Directive;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::launch::Launch;
-use crate::config::{legacy_unit, unit_note};
-use crate::fs::durable::{self, system_files::FileOwner};
-use crate::fs::names::{parent, with_suffix};
-use crate::protocol::api::requests::Role;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::{legacy_unit, unit_note};
+use aspen_base::fs::durable::{self, system_files::FileOwner};
+use aspen_base::fs::names::{parent, with_suffix};
+use aspen_base::protocol::api::requests::Role;
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
 /// See [`UpgradeRecord::service_suffix`].
@@ -307,7 +307,7 @@ impl UpgradeRecord {
             Path::new(LOCAL_UNITS).join(&legacy.unit),
             NODE_PROGRAM.into(),
             legacy.program.clone(),
-            self.data_dir.join(crate::fs::names::KEYS_CLOSED),
+            self.data_dir.join(aspen_base::fs::names::KEYS_CLOSED),
         ];
         files.extend(legacy.unit_file.clone());
         files.extend(legacy.config_file.clone());

@@ -3,9 +3,9 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::os::exit::Exit;
 
 /// How long a member waits for the others: an operator may be going from machine to machine.
 pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_mins(10);

@@ -11,7 +11,7 @@
 //! The caller, not this module, decides when a file is copied, how thoroughly the source and the copy
 //! are verified, and what the copy replaces.
 
-pub(crate) mod reader;
+pub mod reader;
 pub(crate) mod writer;
 
 #[cfg(feature = "fuzzing")]

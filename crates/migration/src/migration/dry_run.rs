@@ -17,20 +17,20 @@ use super::legacy::take_over_raft_log;
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions};
 use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
 
 /// The settings of the start whose steps are checked.
-pub(crate) struct DryRun<'a> {
-    pub(crate) dir: &'a DataDir,
-    pub(crate) options: &'a MigrationOptions,
+pub struct DryRun<'a> {
+    pub dir: &'a DataDir,
+    pub options: &'a MigrationOptions,
     /// `raft.log_keep`: the bytes of applied entries that would be taken over from a legacy log.
-    pub(crate) log_keep: u64,
+    pub log_keep: u64,
     /// Who asks. While a node is running, only permissions and disk space can be checked.
-    pub(crate) caller: PlanCaller,
-    pub(crate) control: &'a Control<'a>,
+    pub caller: PlanCaller,
+    pub control: &'a Control<'a>,
 }
 
 /// What the steps so far would have done.
@@ -51,7 +51,7 @@ struct StepsSoFar {
 impl DryRun<'_> {
     /// Checks each step of `plan`, and adds the failures to the plan's errors. A failure that would not
     /// keep the node from serving becomes a warning instead.
-    pub(crate) fn run(&self, plan: &mut StartPlan) {
+    pub fn run(&self, plan: &mut StartPlan) {
         let mut so_far = StepsSoFar::default();
         for step in plan.steps.clone() {
             let result = match &step {

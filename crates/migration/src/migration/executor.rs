@@ -19,17 +19,17 @@ use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::legacy::{clear_ttls, file_names};
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
-use crate::config::rewrite::records_migration;
-use crate::config::values::Backend;
 use crate::datafile::reader::{CheckedPairs, Source};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::fs::temporary_file::TemporaryFile;
 use crate::redb::build::v3;
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::sqlite::build;
+use aspen_base::config::rewrite::records_migration;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::temporary_file::TemporaryFile;
 
 /// Maximum size of an empty state machine; in redb it takes 1.6 MB.
 const EMPTY_BYTES: u64 = 4 << 20;
@@ -47,18 +47,18 @@ pub enum StorageToOpen {
 /// verified when the page is read.
 #[derive(Debug)]
 pub struct LiveSource {
-    pub(crate) source: Source,
-    pub(crate) pairs: CheckedPairs,
+    pub source: Source,
+    pub pairs: CheckedPairs,
 }
 
 /// Runs the steps of a plan, and holds what one step leaves for a later one.
-pub(crate) struct Executor<'a> {
+pub struct Executor<'a> {
     dir: &'a DataDir,
     options: &'a MigrationOptions,
     control: Control<'a>,
     info: RunInfo,
     /// Bytes of applied entries that are taken over from a legacy log.
-    pub(crate) log_keep: u64,
+    pub log_keep: u64,
     /// Whether the node serves from the source while these steps run, as in a live migration.
     pub(super) is_serving: bool,
     /// The source of a live migration, once it is open.
@@ -73,11 +73,7 @@ pub(crate) struct Executor<'a> {
 
 impl<'a> Executor<'a> {
     /// The caller holds the lock of `dir`.
-    pub(crate) fn new(
-        dir: &'a DataDir,
-        options: &'a MigrationOptions,
-        control: &Control<'a>,
-    ) -> Self {
+    pub fn new(dir: &'a DataDir, options: &'a MigrationOptions, control: &Control<'a>) -> Self {
         Self {
             dir,
             options,
@@ -93,7 +89,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Runs `steps` in order, up to the first that fails.
-    pub(crate) fn execute(&mut self, steps: &[StartStep]) -> Result<(), MigrationError> {
+    pub fn execute(&mut self, steps: &[StartStep]) -> Result<(), MigrationError> {
         let dir = self.dir;
         for step in steps {
             match step {
@@ -318,7 +314,7 @@ impl<'a> Executor<'a> {
     }
 
     /// The result of the steps that run before the node serves, with or without a live migration.
-    pub(crate) fn into_storage_to_open(mut self) -> StorageToOpen {
+    pub fn into_storage_to_open(mut self) -> StorageToOpen {
         match self.source.take() {
             Some(source) => StorageToOpen::Live(source.into()),
             None => StorageToOpen::Prepared(self.into_prepared().into()),

@@ -11,14 +11,14 @@ use super::convert::source_file::SourceFile;
 use super::history::{self, Record};
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions};
-use crate::config::rewrite::{
+use crate::datafile::reader::{identify, lock_shared};
+use crate::sqlite::{self, Access};
+use aspen_base::config::rewrite::{
     Migrated, RewriteFailure, RewriteOutcome, names_other_backend, record_migration,
 };
-use crate::config::values::Backend;
-use crate::datafile::reader::{identify, lock_shared};
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::sqlite::{self, Access};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
 
 /// Retires the source when an earlier start or `aspen-migrate` has already published the copy.
 /// Returns the record with the path of the backup.

@@ -10,8 +10,8 @@ use super::MigrationError;
 use super::convert::backup;
 use super::convert::checks::RESERVE_BYTES;
 use super::progress::{Control, MigrationEvent};
-use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, lock, names};
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::fs::{durable, lock, names};
 
 /// Replaces a hard-linked file by a copy. Otherwise writes would also change the other link, which
 /// may be an operator's backup.
@@ -67,7 +67,7 @@ pub(super) fn break_database_hard_links(
     database: &Path,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    /// The byte range that every open connection locks: <https://sqlite.org/src/file/src/os.h>.
+    /// The byte range that every open connection locks: <https://sqlite.org/src/file/crates/base/src/os.h>.
     const SHARED: (i64, i64) = (0x4000_0002, 510);
     let Ok(file) = durable::open_to_write(database) else {
         return Ok(());

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names::DataDir;
-use crate::model::raft_metadata::LogId;
 use crate::rows::kind::FileKind;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::raft_metadata::LogId;
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
 /// than the longest line.
@@ -185,7 +185,7 @@ pub(super) fn last_backup(dir: &DataDir) -> Option<(u64, PathBuf)> {
 
 /// Whether `dir` has the data of a legacy node, as far as its files tell: such a node has run there, or the
 /// data is or was on redb.
-pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
+pub fn has_legacy_data(dir: &DataDir) -> bool {
     let tail = read_tail(&dir.history()).unwrap_or_default();
     let mut records = tail
         .lines()

@@ -20,16 +20,16 @@ use std::path::Path;
 use super::detect::messages::as_migration_error;
 use super::detect::plan::{RedbToConvert, StartStep};
 use super::executor::Executor;
-pub(crate) use super::executor::LiveSource;
+pub use super::executor::LiveSource;
 pub use super::executor::StorageToOpen;
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions, Prepared, detect};
-use crate::config::values::MigrationMode;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
 use crate::redb::check::CommitChoice;
 use crate::rows::read_error::SourceError;
+use aspen_base::config::values::MigrationMode;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
 
 /// Like [`prepare_keeping`](super::prepare_keeping). But if redb is to be migrated to SQLite, it
 /// only opens the source, and takes over the end of a legacy Raft log.
@@ -66,7 +66,7 @@ pub fn convert_at(
 
 /// Like [`convert_at`], after a failed attempt. Inspects the directory again and removes the leftovers,
 /// as a start would.
-pub(crate) fn convert_again(
+pub fn convert_again(
     locked: &LockedDir,
     options: &MigrationOptions,
     commit: CommitChoice,
@@ -93,7 +93,7 @@ fn execute_while_serving(
 }
 
 /// Durably makes or removes the marker of an unfinished live migration.
-pub(crate) fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), DurableError> {
+pub fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), DurableError> {
     let marker = dir.live_migration_unfinished();
     match (is_unfinished, durable::exists(&marker)) {
         (true, false) => drop(durable::create_new(&marker)?),
@@ -105,7 +105,7 @@ pub(crate) fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), 
 
 /// Fails if `path` is the state machine of a data directory whose live migration is unfinished. Such a
 /// file lacks the writes that are only in the Raft log.
-pub(crate) fn require_finished(path: &Path) -> Result<(), SourceError> {
+pub fn require_finished(path: &Path) -> Result<(), SourceError> {
     let dir = DataDir::new(durable::parent(path));
     let path = path.to_owned();
     let marker = dir.live_migration_unfinished();

@@ -6,27 +6,27 @@ use std::sync::mpsc::Sender;
 
 use tokio::sync::watch;
 
-use crate::protocol::api::responses::LiveMigration;
+use aspen_base::protocol::api::responses::LiveMigration;
 
 /// A command for the worker thread, which reads it after an attempt has failed.
-pub(crate) enum LiveCommand {
+pub enum LiveCommand {
     Retry,
     Stop,
 }
 
 /// Reads the state of a live migration, and sends commands to its worker thread.
 #[derive(Clone)]
-pub(crate) struct LiveHandle {
+pub struct LiveHandle {
     /// `None` once the node serves from SQLite, and the copy is durable. The channel closes when the
     /// worker thread ends.
-    pub(crate) state: watch::Receiver<Option<LiveMigration>>,
-    pub(crate) commands: Sender<LiveCommand>,
+    pub state: watch::Receiver<Option<LiveMigration>>,
+    pub commands: Sender<LiveCommand>,
 }
 
 impl LiveHandle {
     /// Asks for another attempt, and returns true once it has begun. Returns false if the migration has
     /// not failed, or the worker thread has ended.
-    pub(crate) async fn retry(mut self) -> bool {
+    pub async fn retry(mut self) -> bool {
         let has_failed = matches!(
             *self.state.borrow_and_update(),
             Some(LiveMigration { error: Some(_), .. })

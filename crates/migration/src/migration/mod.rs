@@ -46,17 +46,17 @@
 //! A node opens only the state machine that [`Prepared`] names, or the source that a live migration hands
 //! to it. So it cannot open unmigrated data by mistake.
 
-pub(crate) mod convert;
-pub(crate) mod dry_run;
-pub(crate) mod executor;
-pub(crate) mod history;
-pub(crate) mod legacy;
-pub(crate) mod live;
-pub(crate) mod live_state;
-pub(crate) mod progress;
+pub mod convert;
+pub mod dry_run;
+pub mod executor;
+pub mod history;
+pub mod legacy;
+pub mod live;
+pub mod live_state;
+pub mod progress;
 
-pub(crate) mod cli;
-pub(crate) mod detect;
+pub mod cli;
+pub mod detect;
 mod error;
 mod finish;
 mod hard_links;
@@ -72,12 +72,12 @@ use self::executor::Executor;
 use self::history::Record;
 use self::legacy::take_over_raft_log;
 use self::progress::{Control, MigrationEvent};
-use crate::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::datafile::reader::{Source, identify};
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
 use crate::redb::tables::FileRole;
+use aspen_base::config::values::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
 
 pub use self::error::MigrationError;
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::detect::decide::table::Decision;
 use super::history::HistoryError;
-use crate::config::rewrite::RewriteError;
-use crate::os::system_resources::Exhausted;
 use crate::rows::control::{CopyControl, CopyObserver, StepControl, VerifiedPart};
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::Unsortable;
+use aspen_base::config::rewrite::RewriteError;
+use aspen_base::os::system_resources::Exhausted;
 
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -229,7 +229,7 @@ pub enum MigrationEvent<'a> {
 /// memory. The source has passed its integrity check before that event. So if the sorted rows are
 /// wrong, they were corrupted during sorting.
 #[must_use]
-pub(crate) fn suggests_a_fault(reason: &Unsortable) -> bool {
+pub fn suggests_a_fault(reason: &Unsortable) -> bool {
     match reason {
         Unsortable::Different | Unsortable::OutOfOrder => true,
         Unsortable::Io(error) => {

@@ -6,8 +6,8 @@ use time::OffsetDateTime;
 
 use super::MigrationError;
 use super::convert::backup;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
 
 /// If a run was killed while it retired the redb state machine, gives that file its original name again.
 /// This start can then inspect the file and decide again.

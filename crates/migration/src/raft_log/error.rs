@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::fs::durable::{self, DurableError};
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
-use crate::os::system_resources::{self, Exhausted};
 use crate::redb::open;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::system_resources::{self, Exhausted};
 
 /// Why the log cannot be opened, read or written. Cheap to clone: every waiting caller gets the
 /// same error.

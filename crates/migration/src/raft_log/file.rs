@@ -24,18 +24,18 @@ use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
 use super::tables::{ENTRIES, META, MetaTable};
 use super::wal::{self, Unflushed};
-use crate::fs::enospc_retry::EnospcRetry;
-use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names};
-use crate::model::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
-use crate::model::raft_metadata::{self, LogId};
-use crate::os::blocking_pool::assert_may_wait;
-use crate::os::threads;
 use crate::redb::cursor::BytesSink;
 use crate::redb::locked_file::LockedFile;
 use crate::redb::open::{self, Opened, contained};
 use crate::redb::pinned::PinnedCommit;
 use crate::redb::tables::{RAFT_LOG, RAFT_META};
+use aspen_base::fs::enospc_retry::EnospcRetry;
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
+use aspen_base::model::raft_metadata::{self, LogId};
+use aspen_base::os::blocking_pool::assert_may_wait;
+use aspen_base::os::threads;
 
 /// Memory for cached pages: enough for the pages that a large transaction changes, and for the
 /// inner pages of the B-tree. Recent entries have a cache of their own. redb's default is 1 GiB.

@@ -22,10 +22,10 @@ use super::queue::{Combined, Group, JobResult, LogChange, Operation, WriteQueue}
 use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
 use super::{Done, LogError};
-use crate::fs::{durable, names};
-use crate::model::raft_metadata::LogId;
-use crate::os::panics::{self, assert_invariant};
-use crate::telemetry::{Chain, counters};
+use aspen_base::fs::{durable, names};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::panics::{self, assert_invariant};
+use aspen_base::telemetry::{Chain, counters};
 
 /// Pause before the next try, after a WAL could not be made.
 const WAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);

@@ -13,10 +13,10 @@ use super::recent_entries::size_in_file;
 use super::tables::{ENTRIES, META, decode};
 use super::wal::{self, FLUSHED, MARK};
 use super::{Bounds, LogError};
-use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
-use crate::model::raft_metadata::{self, LogId, RecordError};
 use crate::redb::open::{contained, missing_table};
 use crate::redb::tables;
+use aspen_base::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
+use aspen_base::model::raft_metadata::{self, LogId, RecordError};
 
 /// About this many entries are read when the log is opened, to check them and to estimate the size
 /// of the whole log. It must be a power of two.
@@ -191,7 +191,7 @@ fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, Re
 /// Reads the entries after `last` that are only in the WAL of the log at `path`. `records` is the log's
 /// metadata, whose mark identifies the WAL. Fails in the same cases as the WAL's recovery, but changes
 /// nothing.
-pub(crate) fn entries_in_wal(
+pub fn entries_in_wal(
     path: &Path,
     records: &BTreeMap<String, Vec<u8>>,
     last: Option<LogId>,

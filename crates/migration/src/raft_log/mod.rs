@@ -59,7 +59,7 @@ mod tables;
 mod tests;
 mod wal;
 mod wal_flusher;
-pub(crate) mod work;
+pub mod work;
 
 use std::ops::Range;
 use std::path::Path;
@@ -74,17 +74,17 @@ use parking_lot::Mutex;
 use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 use self::entry_sizes::EntrySizes;
-pub(crate) use self::error::LogError;
+pub use self::error::LogError;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
-pub(crate) use self::inspect::entries_in_wal;
+pub use self::inspect::entries_in_wal;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries, size_in_file};
-use crate::model::entry::{Entry, VOTE, Vote};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::assert_may_wait;
-use crate::os::threads;
 use crate::raft_log::work::Work;
+use aspen_base::model::entry::{Entry, VOTE, Vote};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::assert_may_wait;
+use aspen_base::os::threads;
 
 /// While a caller waits for a metadata record to become durable, it checks at this interval whether
 /// the disk is full.
@@ -92,13 +92,13 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Called once, when an operation is durable or has failed for good. It must be quick: it runs on
 /// the thread that writes, or on the caller's if the operation is refused at once.
-pub(crate) type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
+pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
 /// Where the log begins and ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
     /// The last entry that was purged.
-    pub(crate) last_purged: Option<LogId>,
+    pub last_purged: Option<LogId>,
     /// The last entry in the log, or else `last_purged`.
     pub last: Option<LogId>,
 }
@@ -158,7 +158,7 @@ impl Log {
 
     /// Like [`Self::open`], but without a writer thread: `disk` decides where the log is written, and
     /// when.
-    pub(crate) fn open_on(
+    pub fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
         begins_after: Option<LogId>,
@@ -187,7 +187,7 @@ impl Log {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.queue().file.path
     }
 
@@ -205,12 +205,12 @@ impl Log {
 
     /// The last committed position that was queued for saving.
     #[must_use]
-    pub(crate) fn committed(&self) -> Option<LogId> {
+    pub fn committed(&self) -> Option<LogId> {
         self.queue().state().committed
     }
 
     /// Saves the vote, and calls `done` when it is durable.
-    pub(crate) fn save_vote(&self, vote: Vote, done: Done) {
+    pub fn save_vote(&self, vote: Vote, done: Done) {
         let encoded = vote.encode().map_err(|source| self.record_error(source));
         self.enqueue(done, |state| {
             let value = encoded?;
@@ -222,7 +222,7 @@ impl Log {
 
     /// Saves the committed position together with one of the next durable operations, at the latest
     /// when the log is closed.
-    pub(crate) fn save_committed(&self, committed: Option<LogId>) {
+    pub fn save_committed(&self, committed: Option<LogId>) {
         self.queue().state().committed = committed;
     }
 
@@ -269,7 +269,7 @@ impl Log {
     }
 
     /// Removes the entries after `last`, which must be in the log; `None` removes all.
-    pub(crate) fn truncate_after(&self, last: Option<LogId>, done: Done) {
+    pub fn truncate_after(&self, last: Option<LogId>, done: Done) {
         self.enqueue(done, |state| {
             let from = state.recent.truncate(last);
             Ok(from.map_or(LogChange::Nothing, |from| LogChange::Truncate { from }))
@@ -277,7 +277,7 @@ impl Log {
     }
 
     /// Removes the entries up to `upto`, inclusive; they need not exist.
-    pub(crate) fn purge(&self, upto: LogId, done: Done) {
+    pub fn purge(&self, upto: LogId, done: Done) {
         self.enqueue(done, |state| {
             Ok(match state.recent.purge(upto) {
                 Purge::Nothing => LogChange::Nothing,
@@ -301,7 +301,7 @@ impl Log {
     /// Reads all entries in `range` that the log holds. Returns `None` unless they are all in
     /// memory and have no more than `max_bytes` bytes together. Never waits for the disk.
     #[must_use]
-    pub(crate) fn read_recent(
+    pub fn read_recent(
         &self,
         range: &Range<u64>,
         max_bytes: u64,
@@ -365,13 +365,13 @@ impl Log {
     }
 
     /// The corruption that a read of entries has met, if any.
-    pub(crate) fn corruption(&self) -> Option<LogError> {
+    pub fn corruption(&self) -> Option<LogError> {
         self.queue().file.corruption.get().cloned()
     }
 
     /// Reads a metadata record other than Raft's own, such as the node's identity. This reads the file,
     /// so it does not see a change that is only queued.
-    pub(crate) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
+    pub fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
         let file = &self.queue().file;
         file.meta(name)
             .map_err(|error| LogError::of("read", &file.path, error))
@@ -387,7 +387,7 @@ impl Log {
 
     /// Like [`Self::set_meta`], but returns false instead of waiting on a full disk. The record stays
     /// queued, and is set once there is space.
-    pub(crate) fn set_meta_if_space(&self, name: &str, value: &[u8]) -> Result<bool, LogError> {
+    pub fn set_meta_if_space(&self, name: &str, value: &[u8]) -> Result<bool, LogError> {
         self.set_meta_unless(name, value, || self.stalled().is_some())
     }
 
@@ -419,7 +419,7 @@ impl Log {
     }
 
     /// Queues a metadata record for saving, and calls `done` when it is durable.
-    pub(crate) fn save_meta(&self, name: &str, value: &[u8], done: Done) {
+    pub fn save_meta(&self, name: &str, value: &[u8], done: Done) {
         let (name, value) = (name.to_owned(), value.to_vec());
         self.enqueue(done, |_| Ok(LogChange::Meta { name, value }));
     }
@@ -431,12 +431,12 @@ impl Log {
         self.queue().work()
     }
 
-    pub(crate) fn is_closing(&self) -> bool {
+    pub fn is_closing(&self) -> bool {
         self.queue().state().closing
     }
 
     /// How many syncs of the log's file and its WAL have begun.
-    pub(crate) fn syncs(&self) -> u64 {
+    pub fn syncs(&self) -> u64 {
         self.queue().file.syncs.load(Ordering::Relaxed)
     }
 
@@ -448,14 +448,14 @@ impl Log {
 
     /// The index at which the last `bytes` bytes of the log begin, approximately.
     #[must_use]
-    pub(crate) fn index_for_last(&self, bytes: u64) -> u64 {
+    pub fn index_for_last(&self, bytes: u64) -> u64 {
         self.queue().state().recent.index_for_last(bytes)
     }
 
     /// Measures the entries that the file had when it was opened, to make [`Self::index_for_last`]
     /// accurate. Until then, those entries are assumed to have equal sizes. Measuring reads them all,
     /// which is why opening does not do it.
-    pub(crate) fn measure_entries(&self) -> Result<(), LogError> {
+    pub fn measure_entries(&self) -> Result<(), LogError> {
         const READ_BYTES: u64 = 1 << 20;
         let mut measured = EntrySizes::new(0..0, 0);
         let mut truncations = self.queue().state().recent.truncations;
@@ -488,12 +488,12 @@ impl Log {
 
     /// The disk usage of the log and its WAL, in bytes.
     #[must_use]
-    pub(crate) fn file_bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         self.queue().file.bytes()
     }
 
     /// Tells the log how many bytes of the disk it may take. A purge shrinks a file that is far larger.
-    pub(crate) fn set_budget(&self, bytes: u64) {
+    pub fn set_budget(&self, bytes: u64) {
         self.queue().file.budget.store(bytes, Ordering::Relaxed);
     }
 
@@ -510,7 +510,7 @@ impl Log {
         &self.0.queue
     }
 
-    fn record_error(&self, source: crate::model::raft_metadata::RecordError) -> LogError {
+    fn record_error(&self, source: aspen_base::model::raft_metadata::RecordError) -> LogError {
         LogError::Record {
             path: self.queue().file.path.clone(),
             source: Arc::new(source),

@@ -12,10 +12,10 @@ use super::file::LogFile;
 use super::recent_entries::{Encoded, RecentEntries};
 use super::wal::Wal;
 use super::{Done, LogError};
-use crate::model::entry::Vote;
-use crate::model::raft_metadata::LogId;
-use crate::os::panics::assert_invariant;
 use crate::raft_log::work::Work;
+use aspen_base::model::entry::Vote;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::panics::assert_invariant;
 
 /// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
 /// of work, so that later operations do not wait long.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::Bounds;
 use super::entry_sizes::EntrySizes;
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::raft_metadata::LogId;
 
 /// Bytes of recent entries that are kept: as many as the state machine and the followers need in
 /// normal operation, so that they do not read the file.

@@ -9,11 +9,11 @@ use std::time::Instant;
 
 use redb::{BackendError, StorageBackend};
 
-use crate::fs::enospc_retry::EnospcRetry;
-use crate::os::system_resources::Exhausted;
 use crate::redb::header::{Header, HeaderError};
 use crate::redb::open::forward_close_and_locks;
-use crate::telemetry::counters;
+use aspen_base::fs::enospc_retry::EnospcRetry;
+use aspen_base::os::system_resources::Exhausted;
+use aspen_base::telemetry::counters;
 
 #[derive(Debug)]
 pub(super) struct Backend {

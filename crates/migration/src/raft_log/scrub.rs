@@ -2,24 +2,20 @@
 //! cache.
 
 use super::{Log, LogError, error};
-use crate::fs::durable;
+use aspen_base::fs::durable;
 
 /// Bytes of entries in one read. Reads are kept short, because redb cannot reuse freed pages during one.
 const READ_BYTES: u64 = 1 << 20;
 
 impl Log {
     /// Checks the metadata records.
-    pub(crate) fn scrub_records(&self) -> Result<(), LogError> {
+    pub fn scrub_records(&self) -> Result<(), LogError> {
         durable::drop_page_cache(self.path());
         self.queue().file.records().map(drop)
     }
 
     /// Checks the entries from `first` on. Ends with [`LogError::Closed`] once `stopped` returns true.
-    pub(crate) fn scrub_entries(
-        &self,
-        first: u64,
-        stopped: &dyn Fn() -> bool,
-    ) -> Result<(), LogError> {
+    pub fn scrub_entries(&self, first: u64, stopped: &dyn Fn() -> bool) -> Result<(), LogError> {
         // Drop the cached pages, so that the check reads the disk. That costs little, because the node
         // seldom reads this file.
         durable::drop_page_cache(self.path());
@@ -61,17 +57,17 @@ impl Log {
 
     /// Marks the entries up to `index` as unusable, because some of them are corrupt. The next purge that
     /// covers them copies the rest of the file, and so does not read them.
-    pub(crate) fn mark_corrupt_up_to(&self, index: u64) {
+    pub fn mark_corrupt_up_to(&self, index: u64) {
         *self.queue().file.corrupt_up_to.lock() = Some(index);
     }
 
     /// The last index that was marked as unusable, until a purge has covered it.
-    pub(crate) fn corrupt_up_to(&self) -> Option<u64> {
+    pub fn corrupt_up_to(&self) -> Option<u64> {
         *self.queue().file.corrupt_up_to.lock()
     }
 
     /// The last index that is purged or marked as unusable.
-    pub(crate) fn last_lost(&self) -> Option<u64> {
+    pub fn last_lost(&self) -> Option<u64> {
         let corrupt = self.corrupt_up_to();
         corrupt.max(self.bounds().last_purged.map(|id| id.index))
     }

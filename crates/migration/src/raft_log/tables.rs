@@ -7,8 +7,8 @@ use redb::{Table, TableDefinition};
 
 use super::LogError;
 use super::error::corrupt;
-use crate::model::entry::Entry;
 use crate::redb::tables;
+use aspen_base::model::entry::Entry;
 
 pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(tables::RAFT_LOG);
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);

@@ -51,16 +51,16 @@ use super::disk_interface::{Disk, DiskFile};
 use super::recent_entries::Encoded;
 use super::tables::{MetaTable, decode};
 use super::{LogError, error};
-use crate::fs::{RESERVE_BYTES, durable, names};
-use crate::model::raft_metadata::LogId;
-use crate::os::panics::assert_invariant;
 use crate::redb::locked_file::LockedFile;
-use crate::telemetry::counters;
+use aspen_base::fs::{RESERVE_BYTES, durable, names};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::panics::assert_invariant;
+use aspen_base::telemetry::counters;
 
 /// The key of the mark in the metadata table of the log's file.
-pub(super) const MARK: &str = crate::model::entry::WAL_MARK;
+pub(super) const MARK: &str = aspen_base::model::entry::WAL_MARK;
 /// The key, in the same table, of the id of the last WAL that was flushed completely.
-pub(super) const FLUSHED: &str = crate::model::entry::WAL_FLUSHED;
+pub(super) const FLUSHED: &str = aspen_base::model::entry::WAL_FLUSHED;
 
 /// Records begin at multiples of this, so that no two share a page.
 const PAGE: usize = 4096;

@@ -15,10 +15,10 @@ use super::disk_interface::Disk;
 use super::file::{LONG_BYTES, Tables, save_committed, save_position};
 use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
-use crate::model::entry::{Entry, LAST_PURGED};
-use crate::model::raft_metadata::LogId;
-use crate::os::panics::{self, assert_invariant};
-use crate::os::threads;
+use aspen_base::model::entry::{Entry, LAST_PURGED};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::panics::{self, assert_invariant};
+use aspen_base::os::threads;
 
 /// Entries that are purged in one transaction: under a millisecond of work.
 const PURGE_STEP: usize = 4096;

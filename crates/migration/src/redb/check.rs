@@ -18,11 +18,11 @@ use super::leaves::{Leaf, Leaves};
 use super::overlay::ReadOnlyOverlay;
 use super::tables;
 use super::tree::{self, Scope, TreeError};
-use crate::fs::{durable, page_cache};
-use crate::os::panics;
 use crate::redb::error::RedbError;
 use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
+use aspen_base::fs::{durable, page_cache};
+use aspen_base::os::panics;
 
 /// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
 /// would only drive the pages in use out of the processor's cache.

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::header::{Commit, Layout, ROOT_BYTES};
 use super::page::{self, BRANCH, Tree, ValueKind, read_checksum, read_u64};
 use super::tree::{MAX_DEPTH, TreeError, require_layout, tree_of_table, types_of_table};
-use crate::os::buffer;
+use aspen_base::os::buffer;
 
 /// Which rows a scan visits.
 #[derive(Clone, Copy)]

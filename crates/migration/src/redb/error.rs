@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::header::HeaderError;
 use super::tree::TreeError;
-use crate::model::raft_metadata::TooMuchMetadata;
 use crate::rows::read_error::{SourceError, Unsortable};
+use aspen_base::model::raft_metadata::TooMuchMetadata;
 
 /// Why a redb file cannot be read.
 #[derive(Debug, thiserror::Error)]

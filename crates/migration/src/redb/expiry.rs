@@ -3,12 +3,12 @@
 use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableError};
 
 use super::tables;
-use crate::model::expiry::{Expiries, Expiry};
+use aspen_base::model::expiry::{Expiries, Expiry};
 
-pub(crate) const TABLE: TableDefinition<'_, &str, Expiry> = TableDefinition::new(tables::EXPIRY);
+pub const TABLE: TableDefinition<'_, &str, Expiry> = TableDefinition::new(tables::EXPIRY);
 
 /// Opens the table of TTLs; `None` if it does not exist.
-pub(crate) fn open(
+pub fn open(
     read: &ReadTransaction,
 ) -> Result<Option<ReadOnlyTable<&'static str, Expiry>>, TableError> {
     match read.open_table(TABLE) {
@@ -17,7 +17,7 @@ pub(crate) fn open(
     }
 }
 
-pub(crate) fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> {
+pub fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> {
     let mut all = Expiries::new();
     let rows = open(read)?.map(|table| table.range_owned(..)).transpose()?;
     for row in rows.into_iter().flatten() {

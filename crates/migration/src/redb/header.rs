@@ -15,8 +15,8 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::fs::durable;
 use crate::rows::kind::MAGIC;
+use aspen_base::fs::durable;
 
 /// The length of the header: 64 bytes and the two commit slots.
 pub(crate) const HEADER_BYTES: usize = 320;
@@ -53,7 +53,7 @@ pub struct Commit {
     /// The file format version: 2 or 3 are read by this release.
     pub version: u8,
     /// The commit's transaction id; a newer commit has a larger one.
-    pub(crate) transaction_id: u64,
+    pub transaction_id: u64,
     /// The roots of three trees: the user's (that is, Aspen's) tables, redb's own tables, and in
     /// format 2 the freed pages. `None` if a tree is empty. A root includes the checksum of its
     /// tree, so equal roots mean equal data.

@@ -18,9 +18,9 @@ use std::io;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::page::{self, LEAF, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree};
-use crate::os::buffer;
 use crate::rows::order_hash::OrderHash;
 use crate::rows::read_error::LONGEST_LEAF_BYTES;
+use aspen_base::os::buffer;
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -34,23 +34,23 @@
 //! Aspen's own parser returns has matched its page checksum, with two exceptions: `leaves` gives its
 //! verdict only after the last leaf, and no checksum is left for the rows that `orphans` finds.
 
-pub(crate) mod build;
-pub(crate) mod check;
+pub mod build;
+pub mod check;
 pub(crate) mod cursor;
 pub(crate) mod error;
-pub(crate) mod expiry;
-pub(crate) mod header;
+pub mod expiry;
+pub mod header;
 pub(crate) mod last_commit;
 pub(crate) mod leaves;
-pub(crate) mod locked_file;
-pub(crate) mod open;
+pub mod locked_file;
+pub mod open;
 pub(crate) mod orphans;
-pub(crate) mod overlay;
+pub mod overlay;
 pub(crate) mod page;
-pub(crate) mod pinned;
+pub mod pinned;
 pub(crate) mod read;
-pub(crate) mod tables;
-pub(crate) mod tree;
+pub mod tables;
+pub mod tree;
 
 /// Fuzzing entry point: scans, looks up and salvages every table of the redb file whose bytes are
 /// `file`.

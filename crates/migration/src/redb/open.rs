@@ -26,8 +26,8 @@ use redb::{BackendError, Builder, Database, ReadTransaction, StorageBackend, Tab
 
 use super::header::{HEADER_BYTES, Header, HeaderError};
 use super::tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
-use crate::os::exit::Exit;
-use crate::os::panics;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::panics;
 
 /// Pages up to this size are accepted without a check against the length of the file.
 const SHORT_PAGE_BYTES: u64 = 1 << 20;
@@ -54,7 +54,7 @@ impl From<FileCorruption> for io::Error {
 
 /// An open database that catches a panic of redb while it is closed or dropped. Closing writes to
 /// the file, so redb may panic then if the file is corrupt.
-pub(crate) struct Opened(ManuallyDrop<Database>);
+pub struct Opened(ManuallyDrop<Database>);
 
 impl Deref for Opened {
     type Target = Database;
@@ -84,7 +84,7 @@ impl Drop for Opened {
 
 /// Opens the database in `file`, which must not be empty. Repairs it if it was not closed. Ends
 /// with [`commit_empty`], so the caller may write at once.
-pub(crate) fn open(file: impl StorageBackend, cache_bytes: usize) -> Result<Opened, redb::Error> {
+pub fn open(file: impl StorageBackend, cache_bytes: usize) -> Result<Opened, redb::Error> {
     let opened = open_for_reading(file, cache_bytes)?;
     contained(|| commit_empty(&opened))?;
     Ok(opened)
@@ -92,7 +92,7 @@ pub(crate) fn open(file: impl StorageBackend, cache_bytes: usize) -> Result<Open
 
 /// Like [`open`], but needs no free space on the disk. The caller must call [`commit_empty`] before
 /// it writes.
-pub(crate) fn open_for_reading(
+pub fn open_for_reading(
     file: impl StorageBackend,
     cache_bytes: usize,
 ) -> Result<Opened, redb::Error> {
@@ -126,22 +126,20 @@ pub(crate) fn open_for_reading(
 /// redb closes and repairs a file with a two-phase commit. A crash in the commit that follows can
 /// leave a header that looks as if a bit had flipped. [`Header::commit`] refuses such a header,
 /// unless the interrupted commit changed no data. So the first commit must be empty.
-pub(crate) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
+pub fn commit_empty(database: &Database) -> Result<(), redb::Error> {
     Ok(database.begin_write()?.commit()?)
 }
 
 /// Runs `work`, and turns a panic into an error. redb does not verify a file that was closed
 /// cleanly, so it may panic on corruption in such a file.
-pub(crate) fn contained<T>(
-    work: impl FnOnce() -> Result<T, redb::Error>,
-) -> Result<T, redb::Error> {
+pub fn contained<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
     // If `work` stops halfway, redb makes none of its unfinished changes durable.
     panics::contained(work)
         .unwrap_or_else(|reason| Err(redb::Error::Corrupted(format!("redb panicked: {reason}"))))
 }
 
 /// The first of `tables` that the database lacks, if any.
-pub(crate) fn missing_table(
+pub fn missing_table(
     read: &ReadTransaction,
     tables: [&'static str; 2],
 ) -> Result<Option<&'static str>, redb::Error> {
@@ -151,7 +149,7 @@ pub(crate) fn missing_table(
 }
 
 /// The operating system's error behind an error of redb, if there is one.
-pub(crate) fn io_error(error: &redb::Error) -> Option<&io::Error> {
+pub fn io_error(error: &redb::Error) -> Option<&io::Error> {
     match error {
         redb::Error::Io(error) => Some(error),
         _ => None,
@@ -159,7 +157,7 @@ pub(crate) fn io_error(error: &redb::Error) -> Option<&io::Error> {
 }
 
 /// The exit code that fits an error of redb.
-pub(crate) fn exit(error: &redb::Error) -> Exit {
+pub fn exit(error: &redb::Error) -> Exit {
     match error {
         // These errors come from a foreign, corrupt or truncated file.
         redb::Error::Io(error)

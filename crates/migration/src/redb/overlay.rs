@@ -22,10 +22,10 @@ use redb::BackendError;
 
 use super::header::{Header, Layout};
 use super::tree;
-use crate::fs::durable;
-use crate::os::buffer;
-use crate::os::system_resources::memory;
-use crate::os::throttle;
+use aspen_base::fs::durable;
+use aspen_base::os::buffer;
+use aspen_base::os::system_resources::memory;
+use aspen_base::os::throttle;
 
 /// redb's page size.
 const PAGE: u64 = 4096;

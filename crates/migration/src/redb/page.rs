@@ -8,7 +8,7 @@ use std::io;
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use crate::os::buffer;
+use aspen_base::os::buffer;
 
 /// Reads at a byte offset of the file.
 pub(crate) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;

@@ -13,9 +13,9 @@ use super::tables::SNAPSHOTS;
 use super::tree::TreeError;
 
 /// The latest commit, whose pages redb does not reuse while this value lives.
-pub(crate) struct PinnedCommit {
+pub struct PinnedCommit {
     /// The open read transaction is what keeps redb from reusing the pages.
-    pub(crate) read: ReadTransaction,
+    pub read: ReadTransaction,
     header: Header,
     pages: ReadPage,
 }
@@ -26,11 +26,7 @@ impl PinnedCommit {
     ///
     /// No transaction may commit during this call, and the last commit must be durable: only then does
     /// the header in the file describe the commit that redb reads.
-    pub(crate) fn new(
-        database: &Database,
-        pages: ReadPage,
-        length: u64,
-    ) -> Result<Self, redb::Error> {
+    pub fn new(database: &Database, pages: ReadPage, length: u64) -> Result<Self, redb::Error> {
         let (read, mut bytes) = (database.begin_read()?, [0; HEADER_BYTES]);
         pages(0, &mut bytes)?;
         let header = Header::parse(bytes, length).map_err(corrupted)?;
@@ -64,7 +60,7 @@ impl PinnedCommit {
 
     /// Verifies the pages of all tables except the legacy snapshots, which a node never reads. Calls
     /// `step` for each row, and skips the rest of the current table if `step` returns true.
-    pub(crate) fn verify(&self, step: &dyn Fn() -> bool) -> Result<(), redb::Error> {
+    pub fn verify(&self, step: &dyn Fn() -> bool) -> Result<(), redb::Error> {
         let mut sink = |_: &[u8], _: &[u8]| {
             if step() {
                 ControlFlow::Break(())

@@ -16,12 +16,12 @@ use super::check::CommitChoice;
 use super::cursor::salvage::Loss;
 use super::cursor::{self, CheckedTable, Direction, ReadPage};
 use super::orphans::Gap;
-use crate::model::expiry::{Expiries, Expiry};
-use crate::model::raft_metadata::MetadataSize;
-use crate::os::panics;
 use crate::redb::error::RedbError;
 use crate::rows::read_error::SourceError;
 use crate::rows::sink::{EntrySink, IdempotentSink, RowSink, StopScan};
+use aspen_base::model::expiry::{Expiries, Expiry};
+use aspen_base::model::raft_metadata::MetadataSize;
+use aspen_base::os::panics;
 
 const ALL: Direction<'static> = Direction::From(b"");
 

@@ -1,32 +1,32 @@
 //! The tables of a redb state machine (legacy or current) and of the Raft log.
 
 /// Keys and values: `&str` to `&str`.
-pub(crate) const KV: &str = "sm_kv";
-/// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it: `&str` to `&[u8]`.
-pub(crate) const META: &str = "sm_meta";
+pub const KV: &str = "sm_kv";
+/// Raft metadata, as [`raft_metadata`](aspen_base::model::raft_metadata) encodes it: `&str` to `&[u8]`.
+pub const META: &str = "sm_meta";
 /// Legacy snapshots: `&str` to `&[u8]`. They are derived data, and wrong in every file that a legacy
 /// node wrote (the recorded log ID is shifted by one byte), so Aspen never uses a source's snapshot.
 pub const SNAPSHOTS: &str = "snapshots";
-/// In the log's own file: the entries, as [`entry`](crate::model::entry) encodes them: `u64` to `&[u8]`.
+/// In the log's own file: the entries, as [`entry`](aspen_base::model::entry) encodes them: `u64` to `&[u8]`.
 /// Legacy nodes created this table in the state machine too, always empty.
 pub(crate) const RAFT_LOG: &str = "raft_log";
 /// In the log's own file: its metadata, such as the vote and the committed and purged positions:
 /// `&str` to `&[u8]`. Legacy nodes created this table in the state machine too, always empty.
 pub(crate) const RAFT_META: &str = "raft_meta";
 /// The records of idempotent writes: `u64` to `(&str, &[u8])`. The key is the index of the entry.
-/// The value is the idempotency key and the record, as [`idempotency`](crate::model::idempotency) encodes
+/// The value is the idempotency key and the record, as [`idempotency`](aspen_base::model::idempotency) encodes
 /// it. Made with the first such write; legacy nodes have none.
-pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
+pub const IDEMPOTENCY: &str = "aspen_idempotency";
 /// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
 /// rebuilt whenever the rows are copied to a new file.
-pub(crate) const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
-/// The keys with a TTL: `&str` to [`Expiry`](crate::model::expiry::Expiry). Created when the first key
+pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
+/// The keys with a TTL: `&str` to [`Expiry`](aspen_base::model::expiry::Expiry). Created when the first key
 /// gets a TTL.
-pub(crate) const EXPIRY: &str = crate::model::expiry::TABLE;
+pub(crate) const EXPIRY: &str = aspen_base::model::expiry::TABLE;
 
 /// What a redb file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FileRole {
+pub enum FileRole {
     /// Keys, values and their metadata.
     StateMachine,
     /// The Raft log.

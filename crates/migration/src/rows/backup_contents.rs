@@ -14,7 +14,7 @@ pub(crate) const CONTENTS_KEY: &str = "backup_contents";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     /// When the backup was made, RFC 3339, UTC.
-    pub(crate) made_at: String,
+    pub made_at: String,
     /// The number of keys.
     pub keys: u64,
     /// The digest (XXH3-128) of all pairs, in key order.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::model::digest::RowsDigest;
+use aspen_base::model::digest::RowsDigest;
 
 /// A part of a copy that agrees with the source.
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +83,7 @@ impl<O: ?Sized> Clone for StepControl<'_, O> {
 }
 
 /// The control of a copy. Its observer hears only of the copy, not of a migration's other steps.
-pub(crate) type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
+pub type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
 
 impl CopyControl<'_> {
     /// For a copy without an observer, such as a snapshot that is made while the node serves.

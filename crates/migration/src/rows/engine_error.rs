@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
-use crate::os::exit::Exit;
+use aspen_base::os::exit::Exit;
 
 /// The reason that a backend gives for a failure. Code that knows the backend can downcast it.
 pub(crate) type Cause = Box<dyn Error + Send + Sync>;
@@ -13,7 +13,7 @@ pub(crate) type Cause = Box<dyn Error + Send + Sync>;
 #[derive(Debug)]
 pub struct EngineError {
     pub(crate) exit: Exit,
-    pub(crate) cause: Cause,
+    pub cause: Cause,
 }
 
 impl fmt::Display for EngineError {

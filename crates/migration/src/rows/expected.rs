@@ -7,20 +7,20 @@ use super::control::{CopyControl, VerifiedPart};
 use super::metadata::Metadata;
 use super::stream::{ReadSummary, SampledRow};
 use super::write_error::TargetError;
-use crate::model::checksum::{CHECKSUM, RowSum};
-use crate::model::digest::RowsDigest;
-use crate::model::expiry::{self, Expiries};
+use aspen_base::model::checksum::{CHECKSUM, RowSum};
+use aspen_base::model::digest::RowsDigest;
+use aspen_base::model::expiry::{self, Expiries};
 
 /// Metadata records, by name.
 pub(crate) type Records = BTreeMap<String, Vec<u8>>;
 
 /// What a copy must hold.
 #[derive(Clone, Copy)]
-pub(crate) struct Expected<'a> {
+pub struct Expected<'a> {
     /// What was read from the source.
-    pub(crate) read: &'a ReadSummary,
+    pub read: &'a ReadSummary,
     /// The source's metadata.
-    pub(crate) metadata: &'a Metadata,
+    pub metadata: &'a Metadata,
 }
 
 impl Expected<'_> {

@@ -39,7 +39,7 @@ impl FileKind {
     }
 
     /// The kind of a file that begins with these bytes.
-    pub(crate) fn of_start(start: &[u8]) -> Self {
+    pub fn of_start(start: &[u8]) -> Self {
         match start {
             [] => Self::Empty,
             bytes if bytes.starts_with(&MAGIC) => Self::Redb,

@@ -24,12 +24,12 @@ use std::thread::JoinHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::read_error::Unsortable;
-use crate::fs::{RESERVE_BYTES, attributes_and_quota, durable};
-use crate::os::system_resources::memory;
-use crate::os::threads;
-use crate::os::throttle::{self, Throttle};
 use crate::rows::order_hash::OrderHash;
 use crate::rows::sink::{RowSink, StopScan};
+use aspen_base::fs::{RESERVE_BYTES, attributes_and_quota, durable};
+use aspen_base::os::system_resources::memory;
+use aspen_base::os::threads;
+use aspen_base::os::throttle::{self, Throttle};
 
 /// Maximum bytes of a run that are read at once, unless a group is longer. Runs are also written in
 /// pieces of about this size.

@@ -7,11 +7,11 @@ use time::OffsetDateTime;
 
 use super::backup_contents::{Contents, take_contents};
 use super::read_error::SourceError;
-use crate::model::checksum::{CHECKSUM, RowChecksum, RowSum};
-use crate::model::digest::{Digester, RowsDigest};
-use crate::model::expiry::{self, Expiries};
-use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
-use crate::model::{log_records, rfc3339};
+use aspen_base::model::checksum::{CHECKSUM, RowChecksum, RowSum};
+use aspen_base::model::digest::{Digester, RowsDigest};
+use aspen_base::model::expiry::{self, Expiries};
+use aspen_base::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
+use aspen_base::model::{log_records, rfc3339};
 
 /// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Metadata {
     pub backup: Option<Contents>,
     /// The keys that have a TTL, which every copy must carry over. They are not among the `records`, so
     /// [`new`](Self::new) leaves this field empty.
-    pub(crate) expiries: Expiries,
+    pub expiries: Expiries,
 }
 
 impl Metadata {
@@ -107,19 +107,19 @@ impl Metadata {
     }
 
     /// See [`raft_metadata::ACCEPTED_AT`].
-    pub(crate) fn accepted_at(&self) -> Option<u64> {
+    pub fn accepted_at(&self) -> Option<u64> {
         let record = self.records.get(raft_metadata::ACCEPTED_AT);
         log_records::stored_index(record.map(Vec::as_slice))
     }
 
-    pub(crate) fn checksum(&self) -> RowChecksum {
+    pub fn checksum(&self) -> RowChecksum {
         let record = self.records.get(CHECKSUM).map(Vec::as_slice);
         RowChecksum::of(record, self.last_applied)
     }
 
     /// The row sum of the whole state machine: `rows`, which is the row sum of the pairs and the idempotent
     /// writes, plus the metadata records and the TTLs.
-    pub(crate) fn sum_with(&self, rows: RowSum) -> RowSum {
+    pub fn sum_with(&self, rows: RowSum) -> RowSum {
         let records = self
             .records
             .iter()
@@ -138,7 +138,7 @@ impl Metadata {
 
     /// Fails if the file at `path` has a row checksum that does not match its content. `rows` is the row
     /// sum of the file's pairs and idempotent writes.
-    pub(crate) fn require_checksum(&self, path: &Path, rows: RowSum) -> Result<(), SourceError> {
+    pub fn require_checksum(&self, path: &Path, rows: RowSum) -> Result<(), SourceError> {
         let defect = self.checksum().mismatch(self.sum_with(rows));
         defect.map_or(Ok(()), |it| Err(SourceError::wrong_rows(path, it)))
     }
@@ -156,11 +156,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`SourceError::CorruptRows`].
-    pub(crate) fn require_intact_backup(
-        &self,
-        path: &Path,
-        found: &Contents,
-    ) -> Result<(), SourceError> {
+    pub fn require_intact_backup(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
         let Some(saved) = &self.backup else {
             return Ok(());
         };

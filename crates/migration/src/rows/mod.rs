@@ -24,16 +24,16 @@
 //!
 //! Invariant: nothing here depends on the modules `sqlite` and `redb`, or on their libraries.
 
-pub(crate) mod backup_contents;
-pub(crate) mod control;
+pub mod backup_contents;
+pub mod control;
 pub(crate) mod engine_error;
-pub(crate) mod expected;
-pub(crate) mod kind;
+pub mod expected;
+pub mod kind;
 pub(crate) mod merge_sort;
-pub(crate) mod metadata;
+pub mod metadata;
 pub(crate) mod order_hash;
-pub(crate) mod read_error;
-pub(crate) mod salvaged;
-pub(crate) mod sink;
-pub(crate) mod stream;
-pub(crate) mod write_error;
+pub mod read_error;
+pub mod salvaged;
+pub mod sink;
+pub mod stream;
+pub mod write_error;

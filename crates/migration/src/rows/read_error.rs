@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::engine_error::{Cause, EngineError};
-use crate::fs::durable::DurableError;
-use crate::fs::shell_quote;
-use crate::model::later_legacy;
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
-use crate::os::threads::NoThread;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::fs::shell_quote;
+use aspen_base::model::later_legacy;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::threads::NoThread;
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -203,7 +203,7 @@ pub enum Unsortable {
 
 impl SourceError {
     /// Corruption of a state machine of either backend, which `defect` describes.
-    pub(crate) fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
+    pub fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
         Self::CorruptRows {
             path: path.to_owned(),
             defect: defect.to_string(),
@@ -212,7 +212,7 @@ impl SourceError {
 
     /// The error of the module `sqlite` or `redb` that this error wraps, if the wrapped error has the type
     /// `E`.
-    pub(crate) fn engine<E: std::error::Error + 'static>(&self) -> Option<&E> {
+    pub fn engine<E: std::error::Error + 'static>(&self) -> Option<&E> {
         match self {
             Self::Engine(error) => error.cause.downcast_ref(),
             _ => None,
@@ -220,7 +220,7 @@ impl SourceError {
     }
 
     /// Adds the file to an I/O error.
-    pub(crate) fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+    pub fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
         move |source| Self::Read {
             path: path.to_owned(),
             source,

@@ -12,11 +12,11 @@ pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Resu
 
 /// Returned by a sink to end the scan.
 #[derive(Debug)]
-pub(crate) struct StopScan;
+pub struct StopScan;
 
 impl StopScan {
     /// The result for a sink to return: the scan continues unless `is_done`.
-    pub(crate) fn when(is_done: bool) -> Result<(), Self> {
+    pub fn when(is_done: bool) -> Result<(), Self> {
         if is_done { Err(Self) } else { Ok(()) }
     }
 }

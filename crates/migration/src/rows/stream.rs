@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 
 use super::control::CopyControl;
 use super::read_error::SourceError;
-use crate::model::checksum::RowSum;
-use crate::model::digest::{Digester, RowBatch, RowsDigest};
-use crate::model::idempotency;
-use crate::os::{threads, throttle};
 use crate::rows::sink::StopScan;
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::digest::{Digester, RowBatch, RowsDigest};
+use aspen_base::model::idempotency;
+use aspen_base::os::{threads, throttle};
 
 /// A batch is sent when it holds this many bytes: large enough that passing it between threads
 /// costs almost nothing, small enough to stay in the processor's cache.
@@ -39,7 +39,7 @@ const INDEX_BYTES: usize = size_of::<u64>();
 
 /// The receiving end: rows in key order, until the source is exhausted or
 /// fails; then idempotent writes in the order of the Raft log.
-pub(crate) struct Feed {
+pub struct Feed {
     full: Receiver<(BatchContents, RowBatch)>,
     empty: Sender<RowBatch>,
     /// The kind of rows that [`advance`](Self::advance) returns at present.
@@ -123,7 +123,7 @@ impl Feed {
 
 /// What was read while copying.
 #[derive(Debug, Default)]
-pub(crate) struct ReadSummary {
+pub struct ReadSummary {
     /// The digest of all rows.
     pub(crate) rows_digest: RowsDigest,
     /// The digest of all keys, each as a row without a value: what an index holds.
@@ -136,7 +136,7 @@ pub(crate) struct ReadSummary {
 
 /// A row that the verification looks up by its key, as a node would, besides comparing all rows in a scan.
 #[derive(Debug)]
-pub(crate) struct SampledRow {
+pub struct SampledRow {
     /// The row's position in key order, from 1.
     pub number: u64,
     /// Its key.
@@ -148,7 +148,7 @@ pub(crate) struct SampledRow {
 /// Streams the output of `scan` into `write`: all rows in key order, then all idempotent writes in
 /// the order of the Raft log. `rows` is the expected number of pairs. It is used only to report progress
 /// and to spread the sample; with 0, no sample is taken.
-pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
+pub fn stream_rows<T, E: From<SourceError> + Send>(
     scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), E> + Send,
     rows: u64,
     control: &CopyControl<'_>,
@@ -201,7 +201,7 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
 }
 
 /// The sending end: collects the rows of a scan into batches, and computes their digests and row sums.
-pub(crate) struct RowSender<'a> {
+pub struct RowSender<'a> {
     rows: u64,
     control: &'a CopyControl<'a>,
     full: SyncSender<(BatchContents, RowBatch)>,
@@ -222,12 +222,12 @@ pub(crate) struct RowSender<'a> {
 impl RowSender<'_> {
     /// The row sum of the rows so far; `None` if the scan was told to end, because rows may then be
     /// missing.
-    pub(crate) fn sum(&self) -> Option<RowSum> {
+    pub fn sum(&self) -> Option<RowSum> {
         (!self.has_ended).then_some(self.sums.pairs + self.sums.idempotency)
     }
 
     /// Adds the next row in key order. May fail once the writer has ended or a stop is requested.
-    pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
+    pub fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         let hash = RowSum::pair(key, value);
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
         if sampled < wanted && self.done * wanted >= sampled.saturating_mul(self.rows) {
@@ -246,12 +246,7 @@ impl RowSender<'_> {
     }
 
     /// Adds the next idempotent write. Call it only after the last row.
-    pub(crate) fn idempotent(
-        &mut self,
-        index: u64,
-        key: &str,
-        record: &[u8],
-    ) -> Result<(), StopScan> {
+    pub fn idempotent(&mut self, index: u64, key: &str, record: &[u8]) -> Result<(), StopScan> {
         if self.table == BatchContents::Pairs {
             if !self.batch.is_empty() {
                 self.send()?;

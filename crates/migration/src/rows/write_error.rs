@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::engine_error::{Cause, EngineError};
 use super::read_error::SourceError;
-use crate::fs::durable::DurableError;
-use crate::os::exit::Exit;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::os::exit::Exit;
 
 /// Why the copy could not be made, or does not match its source.
 #[derive(Debug, thiserror::Error)]

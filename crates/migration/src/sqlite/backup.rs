@@ -26,7 +26,7 @@ const APPLICATION_ID: [u8; 4] = *b"AspB";
 const APPLICATION_ID_OFFSET: u64 = 68;
 
 /// Marks the database in `file` as a backup. No connection may have it open.
-pub(crate) fn mark(file: &File) -> io::Result<()> {
+pub fn mark(file: &File) -> io::Result<()> {
     file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)?;
     let mut page = [0; page_checksum::PAGE_BYTES];
     if file.read_exact_at(&mut page, 0).is_ok() && page_checksum::is_kept(&page) {
@@ -40,7 +40,7 @@ pub(crate) fn mark(file: &File) -> io::Result<()> {
 ///
 /// # Errors
 /// When it cannot be read. A file that is too short for a mark counts as unmarked.
-pub(crate) fn is_marked(file: &File) -> io::Result<bool> {
+pub fn is_marked(file: &File) -> io::Result<bool> {
     let mut found = [0; APPLICATION_ID.len()];
     match file.read_exact_at(&mut found, APPLICATION_ID_OFFSET) {
         Ok(()) => Ok(found == APPLICATION_ID),
@@ -50,7 +50,7 @@ pub(crate) fn is_marked(file: &File) -> io::Result<bool> {
 }
 
 /// Writes `contents` into the backup at `path`. No connection may have the backup open.
-pub(crate) fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
+pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
     let written = (|| {
         let connection = super::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         checked_pages::write_checksums(&connection)?;

@@ -4,10 +4,10 @@
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
 use super::{has_table, log_index};
-use crate::model::expiry::{Expiries, Expiry};
+use aspen_base::model::expiry::{Expiries, Expiry};
 
-pub(crate) const TABLE: &str = crate::model::expiry::TABLE;
-pub(crate) const SCHEMA: &str = "\
+pub const TABLE: &str = aspen_base::model::expiry::TABLE;
+pub const SCHEMA: &str = "\
 CREATE TABLE IF NOT EXISTS aspen_expiry(
   key TEXT PRIMARY KEY,
   log_index INTEGER NOT NULL,
@@ -16,18 +16,18 @@ CREATE TABLE IF NOT EXISTS aspen_expiry(
 
 /// Access to the table within one transaction. A table that does not exist reads as empty, and is created
 /// when the first TTL is set.
-pub(crate) struct ExpiryTable<'a> {
+pub struct ExpiryTable<'a> {
     connection: &'a Connection,
     exists: bool,
 }
 
 impl<'a> ExpiryTable<'a> {
-    pub(crate) fn of(connection: &'a Connection) -> rusqlite::Result<Self> {
+    pub fn of(connection: &'a Connection) -> rusqlite::Result<Self> {
         let exists = has_table(connection, TABLE)?;
         Ok(Self { connection, exists })
     }
 
-    pub(crate) fn get(&self, key: &str) -> rusqlite::Result<Option<Expiry>> {
+    pub fn get(&self, key: &str) -> rusqlite::Result<Option<Expiry>> {
         if !self.exists {
             return Ok(None);
         }
@@ -38,7 +38,7 @@ impl<'a> ExpiryTable<'a> {
             .optional()
     }
 
-    pub(crate) fn set(&mut self, key: &str, expiry: Option<Expiry>) -> rusqlite::Result<()> {
+    pub fn set(&mut self, key: &str, expiry: Option<Expiry>) -> rusqlite::Result<()> {
         let prepare = |sql| self.connection.prepare_cached(sql);
         if let Some((index, ttl)) = expiry {
             if !std::mem::replace(&mut self.exists, true) {
@@ -56,7 +56,7 @@ impl<'a> ExpiryTable<'a> {
     }
 }
 
-pub(crate) fn read_all(connection: &Connection) -> rusqlite::Result<Expiries> {
+pub fn read_all(connection: &Connection) -> rusqlite::Result<Expiries> {
     if !has_table(connection, TABLE)? {
         return Ok(Expiries::new());
     }
@@ -66,7 +66,7 @@ pub(crate) fn read_all(connection: &Connection) -> rusqlite::Result<Expiries> {
         .collect()
 }
 
-pub(crate) fn insert_all(connection: &Connection, expiries: &Expiries) -> rusqlite::Result<()> {
+pub fn insert_all(connection: &Connection, expiries: &Expiries) -> rusqlite::Result<()> {
     let mut table = ExpiryTable::of(connection)?;
     expiries
         .iter()

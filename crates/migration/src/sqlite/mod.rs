@@ -30,21 +30,21 @@
 //! write copies each page that it changes in full, first to the write-ahead log and later to the database.
 //! So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 
-pub(crate) mod backup;
-pub(crate) mod build;
-pub(crate) mod expiry;
+pub mod backup;
+pub mod build;
+pub mod expiry;
 pub(crate) mod migration_record;
 pub(crate) mod pages;
-pub(crate) mod pair_spool;
-pub(crate) mod read;
-pub(crate) mod replaced_pair;
+pub mod pair_spool;
+pub mod read;
+pub mod replaced_pair;
 mod row_errors;
 pub(crate) mod salvage;
-pub(crate) mod schema;
+pub mod schema;
 pub(crate) mod tree_check;
 pub(crate) mod trees;
-pub(crate) mod vfs;
-pub(crate) mod wal_matches_database;
+pub mod vfs;
+pub mod wal_matches_database;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -57,25 +57,25 @@ use rusqlite::types::{Type, ValueRef};
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
 use self::vfs::checked_pages;
-use crate::fs::names::with_suffix;
-use crate::fs::{durable, shell_quote};
-use crate::model::raft_metadata::MetadataSize;
-use crate::os::exit::Exit;
-use crate::os::system_resources::{Exhausted, remedy};
+use aspen_base::fs::names::with_suffix;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::model::raft_metadata::MetadataSize;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::system_resources::{Exhausted, remedy};
 
 /// Keys and values.
-pub(crate) const KV: &str = "state_machine_kv";
-/// Raft metadata, as [`raft_metadata`](crate::model::raft_metadata) encodes it.
-pub(crate) const META: &str = "state_machine_meta";
+pub const KV: &str = "state_machine_kv";
+/// Raft metadata, as [`raft_metadata`](aspen_base::model::raft_metadata) encodes it.
+pub const META: &str = "state_machine_meta";
 /// Snapshots that a legacy node took. Aspen does not use them.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// One row for each migration that made this file.
-pub(crate) const MIGRATIONS: &str = "aspen_migrations";
+pub const MIGRATIONS: &str = "aspen_migrations";
 /// One row for each idempotent write that is remembered, by the index of its entry.
-pub(crate) const IDEMPOTENCY: &str = "aspen_idempotency";
+pub const IDEMPOTENCY: &str = "aspen_idempotency";
 
 /// Bytes of a page in the files that Aspen makes, as in the files of legacy nodes.
-pub(crate) const PAGE_BYTES: u32 = 4096;
+pub const PAGE_BYTES: u32 = 4096;
 /// Maximum bytes of a row (`SQLITE_MAX_LENGTH` as SQLite ships).
 pub(crate) const MAX_ROW_BYTES: u64 = 1_000_000_000;
 /// Bytes that a row may need in addition to its key and value.
@@ -121,7 +121,7 @@ pub(crate) const SEARCH_INDEX: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
 /// What a message says in place of a remedy for [`OpenError::Foreign`].
-pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
+pub const SCHEMA_CORRUPT: &str = "the file is corrupt";
 
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -214,9 +214,9 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
     }
 }
 
-/// Whether the error means a lack of space of any kind: see [`crate::os::system_resources`].
+/// Whether the error means a lack of space of any kind: see [`aspen_base::os::system_resources`].
 #[must_use]
-pub(crate) fn is_full(error: &rusqlite::Error) -> bool {
+pub fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         match error.extended_code.get() {
             // The write-ahead log's index (`-shm`) has its own error code for a full disk.
@@ -241,7 +241,7 @@ const SCHEMA_ERRORS: [&str; 6] = [
 ];
 
 /// Whether the error means that the file does not hold what a node has written.
-pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
+pub fn shows_corruption(error: &rusqlite::Error) -> bool {
     use rusqlite::Error::{
         FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
     };
@@ -265,7 +265,7 @@ pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
 
 /// Turns a corruption error into an I/O error if the disk has failed a read: SQLite reports such a failure
 /// as a corrupt file. Call this on the thread that got the `error`.
-pub(crate) fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
+pub fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
     let has_failed_read = vfs::take_failed_read();
     if has_failed_read && error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) {
         let message = "the disk cannot read a page".to_owned();
@@ -279,7 +279,7 @@ pub(crate) fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
 
 impl OpenError {
     /// The database.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         match self {
             Self::File { path, .. }
             | Self::Empty(path)
@@ -367,7 +367,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
 /// Opens a database through Aspen's VFS, and [hardens](harden) the connection. All connections are opened
 /// here, except those of `read`, which need a VFS without locks or a URI with parameters, and that of
 /// `pair_spool`.
-pub(crate) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+pub fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(file_name(path), flags, vfs::vfs())?;
     harden(&connection)?;
@@ -378,7 +378,7 @@ pub(crate) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connect
 /// Makes `path` absolute. Otherwise SQLite would read `file:x.db` as a URI, and `:memory:` as an
 /// in-memory database.
 #[must_use]
-pub(crate) fn file_name(path: &Path) -> PathBuf {
+pub fn file_name(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| Path::new(".").join(path))
 }
 
@@ -398,7 +398,7 @@ pub(crate) fn harden(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Turns off the rollback journal of a file that is still being built. Defensive mode forbids this
 /// change, so it is suspended for the one statement.
-pub(crate) fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
+pub fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     connection.pragma_update(None, "journal_mode", "OFF")?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
@@ -445,7 +445,7 @@ pub(crate) fn require_tables(connection: &Connection, path: &Path) -> Result<(),
 }
 
 /// Whether a table exists.
-pub(crate) fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+pub fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     connection
         .prepare_cached("SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = ?1")?
         .query_row([table], |row| row.get::<_, i64>(0))
@@ -459,7 +459,7 @@ pub(crate) fn count_pairs(connection: &Connection) -> rusqlite::Result<u64> {
 }
 
 /// The value of one key.
-pub(crate) fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
+pub fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
     connection
         .prepare_cached("SELECT value FROM state_machine_kv WHERE key = ?1")?
         .query_row([key], |row| row.get(0))
@@ -470,7 +470,7 @@ pub(crate) fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<O
 ///
 /// # Errors
 /// When the table cannot be read, or is larger than any node makes it.
-pub(crate) fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
+pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
     let mut select = connection.prepare_cached("SELECT key, value FROM state_machine_meta")?;
     let mut size = MetadataSize::default();
     let rows = select.query_map([], |row| {
@@ -516,6 +516,6 @@ pub(crate) fn scan_idempotency<E>(
 /// each time that it returns to its snapshot, so an index may exceed `i64::MAX`. The conversion keeps the
 /// order of a table's rows, unless the table has indexes both below and above `i64::MAX`.
 #[must_use]
-pub(crate) fn log_index(index: u64) -> i64 {
+pub fn log_index(index: u64) -> i64 {
     index.cast_signed()
 }

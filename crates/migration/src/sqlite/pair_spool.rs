@@ -8,15 +8,15 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::protocol::api::responses::KeyValue;
+use aspen_base::protocol::api::responses::KeyValue;
 
-pub(crate) struct PairSpool(Connection);
+pub struct PairSpool(Connection);
 
 impl PairSpool {
     /// Makes an empty spool whose file will be in `dir`, if `dir` is writable. The directory for temporary
     /// files is a setting of SQLite that applies to the whole process.
     #[allow(clippy::disallowed_methods)] // the empty name is no path
-    pub(crate) fn new(dir: &Path) -> io::Result<Self> {
+    pub fn new(dir: &Path) -> io::Result<Self> {
         let database = Connection::open("").map_err(io::Error::other)?;
         // A spool that fits into the cache needs no directory.
         let _ = database.pragma_update(None, "temp_store_directory", dir.to_string_lossy());
@@ -29,11 +29,11 @@ impl PairSpool {
         Ok(Self(database))
     }
 
-    pub(crate) fn set(&self, key: &str, value: &str, ttl: Option<u32>) -> io::Result<()> {
+    pub fn set(&self, key: &str, value: &str, ttl: Option<u32>) -> io::Result<()> {
         self.execute("REPLACE INTO pairs VALUES (?, ?, ?)", (key, value, ttl))
     }
 
-    pub(crate) fn remove(&self, key: &str) -> io::Result<()> {
+    pub fn remove(&self, key: &str) -> io::Result<()> {
         self.execute("DELETE FROM pairs WHERE key = ?", [key])
     }
 
@@ -44,7 +44,7 @@ impl PairSpool {
     }
 
     /// Calls `take` for each pair, in the byte order of the keys. `failed` converts the spool's errors.
-    pub(crate) fn for_each<E>(
+    pub fn for_each<E>(
         &self,
         failed: impl Fn(io::Error) -> E,
         mut take: impl FnMut(KeyValue<'_>) -> Result<(), E>,

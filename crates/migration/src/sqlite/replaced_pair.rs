@@ -10,7 +10,7 @@ use rusqlite::functions::FunctionFlags;
 use rusqlite::types::FromSqlResult;
 use rusqlite::{Connection, Params, Statement};
 
-use crate::model::checksum::RowSum;
+use aspen_base::model::checksum::RowSum;
 
 thread_local! {
     /// An error waits here too, because SQLite would pass on only its text.
@@ -30,7 +30,7 @@ pub(super) fn define_function(connection: &Connection) -> rusqlite::Result<()> {
 }
 
 /// Executes a statement on one key. Returns the sum of the pair that had this key, if there was one.
-pub(crate) fn execute(
+pub fn execute(
     statement: &mut Statement<'_>,
     parameters: impl Params,
 ) -> rusqlite::Result<Option<RowSum>> {

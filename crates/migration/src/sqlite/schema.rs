@@ -15,9 +15,9 @@ use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
     SNAPSHOTS, expiry,
 };
-use crate::fs::shell_quote;
-use crate::model::later_legacy;
-use crate::model::raft_metadata::{self, RecordError};
+use aspen_base::fs::shell_quote;
+use aspen_base::model::later_legacy;
+use aspen_base::model::raft_metadata::{self, RecordError};
 
 /// The tables of all releases.
 const ASPEN_TABLES: [&str; 6] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY, expiry::TABLE];
@@ -214,7 +214,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
 
 /// Describes the first unknown object that cannot simply be dropped, such as a table of Aspen whose
 /// definition has changed. An object that an operator has added does not count as corruption.
-pub(crate) fn corrupt_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
+pub fn corrupt_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let mut unknown = unknown_objects(connection)?.into_iter();
     let corrupt = unknown.find(|object| !object.is_removable());
     Ok(corrupt.map(|it| {

@@ -31,7 +31,7 @@ use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::{WAL_MODE, WRITE_VERSION_AT};
-use crate::model::raft_metadata::{self, LogId};
+use aspen_base::model::raft_metadata::{self, LogId};
 
 /// Where the count is in a database file: 4 bytes, big-endian.
 const OFFSET: usize = 60;
@@ -41,7 +41,7 @@ const WAL_HEADERS_BYTES: usize = 32 + 24;
 
 /// The count that is recorded at the beginning of a WAL. `None` if the WAL does not begin with
 /// page 1, or if that page has no count.
-pub(crate) fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
+pub fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
     let mut bytes = [0; WAL_HEADERS_BYTES + OFFSET + 4];
     match wal.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -62,7 +62,7 @@ pub(crate) fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
 ///
 /// # Errors
 /// When the file cannot be read, or is too short to have a count.
-pub(crate) fn count_in_file(database: &File) -> io::Result<Option<u32>> {
+pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
     let mut header = [0; OFFSET + 4];
     database.read_exact_at(&mut header, 0)?;
     let count = header.last_chunk().copied().map(u32::from_be_bytes);
@@ -73,7 +73,7 @@ pub(crate) fn count_in_file(database: &File) -> io::Result<Option<u32>> {
 ///
 /// # Errors
 /// When SQLite cannot read it, or it is corrupt.
-pub(crate) fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
+pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
     const SELECT: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
     let mut select = connection.prepare_cached(SELECT)?;
     let last = select.query_row([raft_metadata::LAST_APPLIED], |row| {
@@ -89,7 +89,7 @@ pub(crate) fn last_applied(connection: &Connection) -> rusqlite::Result<Option<L
 ///
 /// # Errors
 /// When SQLite cannot read it, or it is corrupt.
-pub(crate) fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
+pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
     // Return the larger of the two numbers, so that the recorded count never decreases, even if
@@ -106,7 +106,7 @@ pub(crate) fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
 }
 
 /// Records the count in the open transaction, which must not have changed anything yet. Returns it.
-pub(crate) fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
+pub fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
     let count = count_seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())?;
     Ok(count)
@@ -116,7 +116,7 @@ pub(crate) fn record_count_in_transaction(connection: &Connection) -> rusqlite::
 /// `highest` is the highest count that was written to a WAL. A `before` of 0 means that the file
 /// had no count.
 #[must_use]
-pub(crate) fn is_between(before: u32, count: u32, highest: u32) -> bool {
+pub fn is_between(before: u32, count: u32, highest: u32) -> bool {
     count == before || ((before == 0 || is_at_most(before, count)) && is_at_most(count, highest))
 }
 

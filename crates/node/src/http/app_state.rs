@@ -15,11 +15,11 @@ use super::key_counter::KeyCounter;
 use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
-use crate::config::values::BackupKind;
-use crate::migration::history::Record;
-use crate::migration::live_state::LiveHandle;
-use crate::protocol::api::responses::LiveMigration;
 use crate::raft::{Consistency, Member, Node, RaftStatus};
+use aspen_base::config::values::BackupKind;
+use aspen_base::protocol::api::responses::LiveMigration;
+use aspen_migration::migration::history::Record;
+use aspen_migration::migration::live_state::LiveHandle;
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 

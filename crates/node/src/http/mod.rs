@@ -21,7 +21,7 @@ use std::future::Future;
 
 use tokio::net::TcpListener;
 
-pub(crate) use self::access::reload_tls_and_tokens::ListenerAccess;
+pub use self::access::reload_tls_and_tokens::ListenerAccess;
 pub(crate) use self::access::tls::TlsError;
 pub(crate) use self::app_state::EmptyStart;
 pub(crate) use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
@@ -29,7 +29,7 @@ pub(crate) use self::listener::connection::Timeouts;
 #[doc(hidden)]
 #[cfg(feature = "fuzzing")]
 pub use self::messages::event_stream::watch_event;
-pub(crate) use self::messages::{input, limits};
+pub use self::messages::{input, limits};
 use self::routes::router;
 
 /// Serves until `stop` resolves, then finishes the requests under way. Clients cannot take the

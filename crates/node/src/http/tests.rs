@@ -15,17 +15,17 @@ use super::messages::error::{ApiError, Code};
 use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;
 use super::*;
-use crate::config::values::Backend;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::migration::progress::{Control, NoObserver};
-use crate::migration::{self, MigrationOptions};
-use crate::model::limits;
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::{Member, Node, Options, RaftStatus};
 use crate::store::Sizes;
 use crate::store::disk_reserve::Free;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::limits;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_migration::migration::progress::{Control, NoObserver};
+use aspen_migration::migration::{self, MigrationOptions};
 
 /// The routes, as the listener of a node without tokens calls them.
 fn router(app: AppState) -> Router {

@@ -15,11 +15,11 @@ use super::node::Node;
 use super::router::Router;
 use super::timing::{LEADER_WAIT_LIMIT, SPACE_TIME};
 use super::{AppliedWrite, RequestError, Requester};
-use crate::model::entry::Request;
-use crate::os::blocking_pool::READS;
-use crate::protocol::write_result::WriteResult;
 use crate::store::disk_reserve::{Claim, SpaceRequest};
 use crate::store::without_row_check;
+use aspen_base::model::entry::Request;
+use aspen_base::os::blocking_pool::READS;
+use aspen_base::protocol::write_result::WriteResult;
 
 /// A renewal may lengthen a value up to this size, as a counter or a time in a heartbeat does.
 const SHORT_VALUE_BYTES: usize = 256;

@@ -13,11 +13,11 @@ use super::storage::purge_floor::PurgeFloor;
 use super::storage::state_machine::Raft;
 use super::ttl::timers::ExpiryTimers;
 use super::watch::history::WatchHistory;
-use crate::protocol::report::Report;
 use crate::raft::shared_state::SharedState;
-use crate::raft_log::Log;
 use crate::store::StateMachine;
 use crate::store::disk_reserve::SpaceAccount;
+use aspen_base::protocol::report::Report;
+use aspen_migration::raft_log::Log;
 
 /// The handles that most parts of a running node need; cheap to clone.
 #[derive(Clone)]

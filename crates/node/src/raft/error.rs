@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::store::StorageError;
-use crate::telemetry::Chain;
-use crate::telemetry::storage_failure::{self, Operation};
+use aspen_base::telemetry::Chain;
+use aspen_base::telemetry::storage_failure::{self, Operation};
 
 /// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -123,7 +123,7 @@ pub(super) fn report_storage_failure(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::tests::json_of;
+    use aspen_base::telemetry::testing::json_of;
 
     #[test]
     fn a_failure_names_the_file_of_its_error_or_else_the_data_directory() {

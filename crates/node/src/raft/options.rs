@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use super::disk::health::LockReport;
 use super::identity::predecessors::Predecessors;
 use super::network::transport::tcp::{Tcp, Transport};
-use crate::config::cluster_record::position::PositionFile;
-use crate::config::values::{DEFAULT_LOG_KEEP, Protection};
-use crate::protocol::member_settings::ApiProtection;
-use crate::raft_log::Disk;
+use aspen_base::config::cluster_record::position::PositionFile;
+use aspen_base::config::values::{DEFAULT_LOG_KEEP, Protection};
+use aspen_base::protocol::member_settings::ApiProtection;
+use aspen_migration::raft_log::Disk;
 
 /// The options with which a node starts.
 #[derive(Clone, Debug)]

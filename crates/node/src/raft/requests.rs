@@ -4,10 +4,10 @@ use std::fs::File;
 use std::time::Duration;
 
 use super::error::RequestError;
-use crate::model::entry::Outcome;
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::DropInBackground;
-use crate::protocol::peer::{MemberCondition, MigrationProgress};
+use aspen_base::model::entry::Outcome;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::DropInBackground;
+use aspen_base::protocol::peer::{MemberCondition, MigrationProgress};
 
 /// How fresh a read is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

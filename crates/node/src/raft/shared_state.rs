@@ -17,11 +17,11 @@ use tokio::time::{Instant, timeout_at};
 use super::disk::health::{HealthChannel, Lock};
 use super::disk::waits::Waits;
 use super::disk::work_counter::WorkCounter;
-use crate::fs::enospc_retry::EnospcRetry;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
 use crate::raft::timing::LOCK_TIME;
 use crate::store::{Fault, StorageError};
+use aspen_base::fs::enospc_retry::EnospcRetry;
 
 /// After a fault that may be transient ([`Fault::MayPass`]), the work is retried after each of these
 /// pauses. If the last retry fails too, the fault counts as corruption.

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use openraft::errors::{Fatal, RaftError};
 
 use super::types::Types;
-use crate::model::log_records::identity_corrupt;
-use crate::model::raft_metadata::RecordError;
-use crate::net::certificate::TlsError;
-use crate::os::exit::{Exit, cannot_listen};
-use crate::os::threads::NoThread;
-use crate::raft_log::LogError;
 use crate::store::StorageError;
+use aspen_base::model::log_records::identity_corrupt;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::net::certificate::TlsError;
+use aspen_base::os::exit::{Exit, cannot_listen};
+use aspen_base::os::threads::NoThread;
+use aspen_migration::raft_log::LogError;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 //!
 //! Legacy nodes used openraft's defaults for ids, votes and leader ids (`leader_id_adv`), so
 //! openraft's types and the records have the same fields. Tests in
-//! [`model::entry`](crate::model::entry) compare the encoded records with fixed bytes. The tests
+//! [`model::entry`](aspen_base::model::entry) compare the encoded records with fixed bytes. The tests
 //! below check that openraft's own encoding of these types is the same.
 //!
 //! [`to_entry`] and [`from_entry`] move a write; they do not encode, decode or copy its keys and
@@ -19,8 +19,8 @@ use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BasicNode, Vote as RaftVote};
 
-use crate::model::entry::{Entry, Outcome, Payload, Request, Vote};
-use crate::model::raft_metadata::{LogId, Membership, NodeAddress, StoredMembership};
+use aspen_base::model::entry::{Entry, Outcome, Payload, Request, Vote};
+use aspen_base::model::raft_metadata::{LogId, Membership, NodeAddress, StoredMembership};
 
 openraft::declare_raft_types!(
     /// Node ids are numbers, nodes have one address, requests and outcomes are ours.
@@ -170,7 +170,7 @@ mod tests {
         ] {
             let entry = entry(payload);
             let raft = from_entry(entry.clone()).unwrap();
-            let theirs = crate::model::raft_metadata::encode_as_consensus_does(&raft).unwrap();
+            let theirs = aspen_base::model::raft_metadata::encode_as_consensus_does(&raft).unwrap();
             assert_eq!(theirs, entry.encode().unwrap());
             assert_eq!(to_entry(raft), entry);
         }
@@ -185,7 +185,8 @@ mod tests {
                 committed,
             };
             let theirs =
-                crate::model::raft_metadata::encode_as_consensus_does(&from_vote(vote)).unwrap();
+                aspen_base::model::raft_metadata::encode_as_consensus_does(&from_vote(vote))
+                    .unwrap();
             assert_eq!(theirs, vote.encode().unwrap());
             assert_eq!(to_vote(&from_vote(vote)), vote);
         }
@@ -197,8 +198,8 @@ mod tests {
             },
         };
         let raft = from_stored(&stored).unwrap();
-        let theirs = crate::model::raft_metadata::encode_as_consensus_does(&raft).unwrap();
-        let ours = crate::model::raft_metadata::encode_membership(&stored).unwrap();
+        let theirs = aspen_base::model::raft_metadata::encode_as_consensus_does(&raft).unwrap();
+        let ours = aspen_base::model::raft_metadata::encode_membership(&stored).unwrap();
         assert_eq!(theirs, ours);
         assert_eq!(to_stored(&raft), stored);
     }

@@ -17,8 +17,8 @@
 //! Invariants: a corrupt state machine is moved aside, never deleted. An interrupted repair or restore
 //! can be run again. Files are changed only while the node is stopped.
 
-pub(crate) mod new_cluster;
-pub(crate) mod rebuild;
-pub(crate) mod repair_log;
-pub(crate) mod restore;
-pub(crate) mod salvage;
+pub mod new_cluster;
+pub mod rebuild;
+pub mod repair_log;
+pub mod restore;
+pub mod salvage;

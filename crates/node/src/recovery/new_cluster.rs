@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc;
 
-use crate::fs::durable;
-use crate::model::entry::{Entry, Payload, Request, Vote};
-use crate::model::log_records::RECOVERY;
-use crate::model::raft_metadata::LogId;
-use crate::os::exit::Exit;
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::start::cluster_formation::initial_membership;
 use crate::raft::start_error::StartError;
-use crate::raft_log::{Done, Log, LogError};
+use aspen_base::fs::durable;
+use aspen_base::model::entry::{Entry, Payload, Request, Vote};
+use aspen_base::model::log_records::RECOVERY;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::exit::Exit;
+use aspen_migration::raft_log::{Done, Log, LogError};
 
 /// How many entries [`bootstrap_cluster`] appends: the membership and the cluster's id.
 const BOOTSTRAP_ENTRIES: u64 = 2;
@@ -28,7 +28,7 @@ const BOOTSTRAPPED: &str = "founded";
 
 /// Why a new cluster could not be bootstrapped.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NewClusterError {
+pub enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -46,7 +46,7 @@ pub(crate) enum NewClusterError {
 impl NewClusterError {
     /// The exit code for this error.
     #[must_use]
-    pub(crate) fn exit(&self) -> Exit {
+    pub fn exit(&self) -> Exit {
         match self {
             Self::Log(error) => error.exit(),
             Self::Start(error) => error.exit(),
@@ -58,7 +58,7 @@ impl NewClusterError {
 
 /// The new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NewCluster {
+pub struct NewCluster {
     /// Its id, drawn at random.
     pub cluster_id: String,
     /// The id of its only member.
@@ -69,7 +69,7 @@ pub(crate) struct NewCluster {
 
 /// Which node a Raft log belongs to, and whether the log holds data of that node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub struct Owner {
     /// The node's id and its cluster's id; `None` if they are not recorded yet.
     pub node: Option<(u64, String)>,
     /// Whether the log holds only what `bootstrap_cluster` wrote, even if that was interrupted, and
@@ -77,17 +77,13 @@ pub(crate) struct Owner {
     pub(crate) only_founded: bool,
     /// The last entry of a snapshot that the node began to install, if the log ends before that
     /// entry. Only the state machine shows whether the snapshot was installed.
-    pub(crate) installing: Option<LogId>,
+    pub installing: Option<LogId>,
 }
 
 /// Creates an empty Raft log that binds node `node_id` to the cluster `cluster_id`. Without this log,
 /// an empty node joins the first cluster that connects to it, and a former cluster may still have the
 /// node's address.
-pub(crate) fn assign_cluster(
-    log: &Path,
-    node_id: u64,
-    cluster_id: &str,
-) -> Result<(), NewClusterError> {
+pub fn assign_cluster(log: &Path, node_id: u64, cluster_id: &str) -> Result<(), NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = NodeIdentity {
         node_id,
@@ -101,7 +97,7 @@ pub(crate) fn assign_cluster(
 }
 
 /// Reads which node a Raft log belongs to.
-pub(crate) fn owner(log: &Path) -> Result<Owner, NewClusterError> {
+pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = records::recorded(&opened, log)?;
     let bounds = opened.bounds();
@@ -142,7 +138,7 @@ fn ends_before(log: &Log, entry: LogId) -> bool {
 /// # Errors
 /// When the log cannot be opened or written. Its unapplied entries are then still there, but it may
 /// already have the new cluster's identity.
-pub(crate) fn bootstrap_cluster(
+pub fn bootstrap_cluster(
     log: &Path,
     applied: Option<LogId>,
     node_id: u64,

@@ -11,22 +11,22 @@ use std::path::{Path, PathBuf};
 
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
 use super::salvage::Salvage;
-use crate::datafile::reader::Source;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::lock::LockedDir;
-use crate::fs::names::{self, DataDir};
-use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, Converted, IfExists, convert_with};
-use crate::migration::detect::raft_log::stored_log::after;
-use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::history::RunInfo;
-use crate::migration::progress::Control;
 use crate::raft::corruption::state;
-use crate::raft_log::Log;
-use crate::redb::tables::FileRole;
-use crate::rows::kind::FileKind;
 use crate::store;
-use crate::telemetry::Chain;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::telemetry::Chain;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::MigrationError;
+use aspen_migration::migration::convert::{Conversion, Converted, IfExists, convert_with};
+use aspen_migration::migration::detect::raft_log::stored_log::after;
+use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::history::RunInfo;
+use aspen_migration::migration::progress::Control;
+use aspen_migration::raft_log::Log;
+use aspen_migration::redb::tables::FileRole;
+use aspen_migration::rows::kind::FileKind;
 
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"), " (repair)");
 /// Bytes of entries that are read at once.
@@ -34,21 +34,21 @@ const READ_BYTES: u64 = 4 << 20;
 
 /// What `aspenctl repair` does to a data directory.
 #[derive(Debug)]
-pub(crate) struct Rebuild {
-    pub(crate) dir: DataDir,
+pub struct Rebuild {
+    pub dir: DataDir,
     /// The backup to copy. `None` if the log has every entry, so that the node can start empty.
-    pub(crate) backup: Option<PathBuf>,
+    pub backup: Option<PathBuf>,
     /// With `--salvage`: first makes the file `backup` from the readable rows of the corrupt state
     /// machine.
-    pub(crate) salvage: Option<Box<Salvage>>,
+    pub salvage: Option<Box<Salvage>>,
     /// What is wrong with the state machine.
-    pub(crate) cause: String,
+    pub cause: String,
     /// The directory in which the corrupt files end up.
-    pub(crate) aside: PathBuf,
+    pub aside: PathBuf,
 }
 
 impl Rebuild {
-    pub(crate) fn run(&self, control: &Control<'_>) -> Result<(), RebuildError> {
+    pub fn run(&self, control: &Control<'_>) -> Result<(), RebuildError> {
         let _lock = LockedDir::take(self.dir.clone(), "aspenctl")?;
         store::require_unused(&self.dir.sqlite()).map_err(Box::new)?;
         // The node may have purged its log since the plan was made.

@@ -5,26 +5,26 @@
 use std::path::{Path, PathBuf};
 
 use super::new_cluster::NewClusterError;
-use crate::config::values::Backend;
-use crate::datafile::reader::Source;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::lock::LockError;
-use crate::fs::names::DataDir;
-use crate::migration::MigrationError;
-use crate::migration::detect::facts::corrupt_records::require_usable;
-use crate::migration::detect::messages::corruption;
-use crate::migration::detect::raft_log::last_writes;
-use crate::migration::detect::raft_log::log_consistency::LogAndState;
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::start_problem::LogMismatch;
-use crate::model::entry::{Entry, Payload};
-use crate::model::log_records::{ACCEPTED, IDENTITY, stored_index};
-use crate::model::raft_metadata::{LogId, Membership, StoredMembership};
-use crate::os::exit::Exit;
 use crate::raft::identity::records::NodeIdentity;
-use crate::raft_log::{self, LogError};
-use crate::redb::tables::FileRole;
 use crate::store::StorageError;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::lock::LockError;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::entry::{Entry, Payload};
+use aspen_base::model::log_records::{ACCEPTED, IDENTITY, stored_index};
+use aspen_base::model::raft_metadata::{LogId, Membership, StoredMembership};
+use aspen_base::os::exit::Exit;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::MigrationError;
+use aspen_migration::migration::detect::facts::corrupt_records::require_usable;
+use aspen_migration::migration::detect::messages::corruption;
+use aspen_migration::migration::detect::raft_log::last_writes;
+use aspen_migration::migration::detect::raft_log::log_consistency::LogAndState;
+use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
+use aspen_migration::migration::detect::start_problem::LogMismatch;
+use aspen_migration::raft_log::{self, LogError};
+use aspen_migration::redb::tables::FileRole;
 
 /// The directory that holds the corrupt files while a repair is unfinished. It is renamed at the end of
 /// the repair.
@@ -35,7 +35,7 @@ const READ_ATTEMPTS: usize = 3;
 
 /// Why a state machine cannot be rebuilt.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RebuildError {
+pub enum RebuildError {
     #[error("{} cannot be repaired from its Raft log: {reason}", dir.display())]
     Unsupported { dir: PathBuf, reason: &'static str },
     #[error("{0}")]
@@ -55,7 +55,7 @@ pub(crate) enum RebuildError {
 }
 
 impl RebuildError {
-    pub(crate) fn exit(&self) -> Exit {
+    pub fn exit(&self) -> Exit {
         match self {
             Self::Unsupported { .. } => Exit::NoInput,
             Self::LogMismatch(_) => Exit::Data,
@@ -70,19 +70,19 @@ impl RebuildError {
 }
 
 /// A node's Raft log, read without a lock, and the state machine that goes with it.
-pub(crate) struct RepairLog {
+pub struct RepairLog {
     /// The part of the log that is in its database file.
     stored: StoredLog,
     /// The entries that follow `stored` and are only in the log's write-ahead log.
     in_wal: Vec<Entry>,
     /// The path of the node's state machine. The file may not exist.
-    pub(crate) state: PathBuf,
+    pub state: PathBuf,
     /// Whether a live migration is unfinished, so that only the log has the writes since it began.
     pub(crate) is_migrating: bool,
 }
 
 impl RepairLog {
-    pub(crate) fn read(dir: &DataDir) -> Result<Self, RebuildError> {
+    pub fn read(dir: &DataDir) -> Result<Self, RebuildError> {
         let mut read = Self::read_once(dir);
         for _ in 1..READ_ATTEMPTS {
             read = read.or_else(|_| Self::read_once(dir));
@@ -129,30 +129,30 @@ impl RepairLog {
     }
 
     /// The index of the last purged entry.
-    pub(crate) fn purged(&self) -> Option<u64> {
+    pub fn purged(&self) -> Option<u64> {
         self.stored.purged.map(|id| id.index)
     }
 
-    pub(crate) fn last(&self) -> Option<LogId> {
+    pub fn last(&self) -> Option<LogId> {
         let in_wal = self.in_wal.last().map(|entry| entry.log_id);
         in_wal.or(self.stored.last)
     }
 
     /// Whether replaying the log on an empty state machine gives the node's rows. That is not so if
     /// entries were purged, if an operator has accepted rows that no entry wrote, or for a legacy log.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub fn is_whole(&self) -> bool {
         self.stored.purged.is_none() && self.accepted().is_none() && !self.stored.is_legacy()
     }
 
-    pub(crate) fn stored(&self) -> &StoredLog {
+    pub fn stored(&self) -> &StoredLog {
         &self.stored
     }
 
-    pub(crate) fn is_of_member(&self) -> bool {
+    pub fn is_of_member(&self) -> bool {
         corruption::is_of_member(&self.stored)
     }
 
-    pub(crate) fn identity(&self) -> Option<NodeIdentity> {
+    pub fn identity(&self) -> Option<NodeIdentity> {
         serde_json::from_slice(self.stored.records.get(IDENTITY)?).ok()
     }
 
@@ -161,7 +161,7 @@ impl RepairLog {
     }
 
     /// The latest membership in the log, committed or not. Reads all entries.
-    pub(crate) fn members(&self) -> Result<Option<Membership>, MigrationError> {
+    pub fn members(&self) -> Result<Option<Membership>, MigrationError> {
         let mut latest = self.stored.latest_members()?;
         for entry in &self.in_wal {
             if let Payload::Membership(members) = &entry.payload {
@@ -212,7 +212,7 @@ impl RepairLog {
 
     /// Checks that this log continues the state machine or backup at `path`, and returns that file's
     /// last applied entry. Reads only the file's metadata and a few keys.
-    pub(crate) fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
+    pub fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
         let mismatch =
             |reason: &str| RebuildError::LogMismatch(format!("{} {reason}", path.display()));
         let source = Source::peek(path, FileRole::StateMachine).map_err(MigrationError::from)?;

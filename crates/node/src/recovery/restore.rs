@@ -11,12 +11,12 @@
 use std::path::{Path, PathBuf};
 
 use super::new_cluster::{self, NewClusterError};
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names::{self, DataDir};
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::names::{self, DataDir};
 
 /// Why a restore cannot begin in a directory.
 #[derive(Debug)]
-pub(crate) enum NotRestorable {
+pub enum NotRestorable {
     /// This file holds data of a node.
     HasData(PathBuf),
     /// The Raft log in the directory cannot be read.
@@ -27,7 +27,7 @@ pub(crate) enum NotRestorable {
 
 /// Prevents the node from starting until the restore has succeeded or failed: see
 /// [`names::RESTORING`].
-pub(crate) struct RestoreMarker(PathBuf);
+pub struct RestoreMarker(PathBuf);
 
 impl Drop for RestoreMarker {
     fn drop(&mut self) {
@@ -38,7 +38,7 @@ impl Drop for RestoreMarker {
 
 /// Marks `dir` as being restored, and removes what a killed restore has left. The caller must hold the
 /// directory's lock.
-pub(crate) fn begin(dir: &DataDir) -> Result<RestoreMarker, NotRestorable> {
+pub fn begin(dir: &DataDir) -> Result<RestoreMarker, NotRestorable> {
     let has_leftover_log = require_empty(dir)?;
     let marker = create_marker(dir).map_err(NotRestorable::File)?;
     if has_leftover_log {
@@ -87,7 +87,7 @@ fn require_empty(dir: &DataDir) -> Result<bool, NotRestorable> {
 }
 
 /// Removes the Raft log of a restore that has not reached its commit point.
-pub(crate) fn remove_log(log: &Path) -> Result<(), DurableError> {
+pub fn remove_log(log: &Path) -> Result<(), DurableError> {
     durable::remove(log)?;
     durable::remove(&names::raft_log_wal(log))?;
     durable::fsync_parent(log)

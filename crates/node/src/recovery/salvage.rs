@@ -38,25 +38,25 @@ use serde::{Deserialize, Serialize};
 
 use super::new_cluster::bootstrap_cluster;
 use super::repair_log::{RebuildError, RepairLog, UNFINISHED};
-use crate::datafile::reader::{Source, salvage};
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names::{self, DataDir};
-use crate::fs::temporary_file::TemporaryFile;
-use crate::migration::MigrationError;
-use crate::model::checksum::{CHECKSUM, RowChecksum};
-use crate::model::raft_metadata::{
-    self, ACCEPTED_AT, FEATURE_LEVEL, LAST_APPLIED, LAST_MEMBERSHIP, LogId, RecordError,
-    StoredMembership,
-};
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::start::cluster_formation::initial_membership;
-use crate::redb::tables::FileRole;
-use crate::rows::metadata::Metadata;
-use crate::rows::read_error::SourceError;
-use crate::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
-use crate::rows::sink::StopScan;
 use crate::store;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::temporary_file::TemporaryFile;
+use aspen_base::model::checksum::{CHECKSUM, RowChecksum};
+use aspen_base::model::raft_metadata::{
+    self, ACCEPTED_AT, FEATURE_LEVEL, LAST_APPLIED, LAST_MEMBERSHIP, LogId, RecordError,
+    StoredMembership,
+};
+use aspen_migration::datafile::reader::{Source, salvage};
+use aspen_migration::migration::MigrationError;
+use aspen_migration::redb::tables::FileRole;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::rows::salvaged::{LostKeys, Salvaged, SalvagedSink};
+use aspen_migration::rows::sink::StopScan;
 
 /// The name of the rows file.
 const ROWS: &str = "salvaged.db";
@@ -67,24 +67,24 @@ const LEVEL_OF_TTLS: u32 = 1;
 
 /// What a salvage keeps, and what it gives up.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Loss {
-    pub(crate) kept_keys: u64,
+pub struct Loss {
+    pub kept_keys: u64,
     /// How many of the kept keys are confirmed by a page checksum or by the row checksum.
     #[serde(default)]
-    pub(crate) verified_keys: u64,
+    pub verified_keys: u64,
     /// The kept keys that are not verified. Empty if no key at all is verified, since it would list
     /// every key.
     #[serde(default)]
-    pub(crate) unverified: BTreeSet<String>,
-    pub(crate) lost: BTreeSet<LostKeys>,
+    pub unverified: BTreeSet<String>,
+    pub lost: BTreeSet<LostKeys>,
     /// What else may be wrong afterwards, in whole sentences.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Loss {
     /// What a salvage would lose, without changing anything. Reads the whole state machine, unless an
     /// interrupted salvage has recorded the answer. The node may be running.
-    pub(crate) fn preview(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
+    pub fn preview(dir: &DataDir, log: &RepairLog) -> Result<Self, RebuildError> {
         match Self::of_unfinished(dir, log) {
             Some(loss) => Ok(loss),
             None => Ok(FirstPass::of(log)?.loss),
@@ -92,7 +92,7 @@ impl Loss {
     }
 
     /// The loss that an interrupted salvage has recorded, if the log still continues its rows file.
-    pub(crate) fn of_unfinished(dir: &DataDir, log: &RepairLog) -> Option<Self> {
+    pub fn of_unfinished(dir: &DataDir, log: &RepairLog) -> Option<Self> {
         let rows = Salvage::rows_file(dir);
         log.continues(&rows).ok()?;
         let file = durable::open(&rows.with_file_name(LOSS)).ok()?;
@@ -100,7 +100,7 @@ impl Loss {
     }
 
     /// The path of the file that records the loss, in the directory `aside` of the corrupt files.
-    pub(crate) fn file_in(aside: &Path) -> PathBuf {
+    pub fn file_in(aside: &Path) -> PathBuf {
         aside.join(LOSS)
     }
 }
@@ -203,24 +203,24 @@ fn warnings(salvaged: &Salvaged, loss: &Loss, is_position_known: bool) -> Vec<St
 
 /// What `aspenctl repair --salvage` adds to a rebuild.
 #[derive(Debug)]
-pub(crate) struct Salvage {
+pub struct Salvage {
     /// The loss that the operator has agreed to. The salvage fails if more keys turn out to be lost.
-    pub(crate) loss: Loss,
-    pub(crate) node_id: u64,
+    pub loss: Loss,
+    pub node_id: u64,
     /// The node's peer address in the new cluster.
-    pub(crate) peer: String,
-    pub(crate) recovery: RecoveryRecord,
+    pub peer: String,
+    pub recovery: RecoveryRecord,
 }
 
 impl Salvage {
-    pub(crate) fn rows_file(dir: &DataDir) -> PathBuf {
+    pub fn rows_file(dir: &DataDir) -> PathBuf {
         dir.path().join(UNFINISHED).join(ROWS)
     }
 
     /// Whether `state` is a node's state machine, and that node's Raft log has entries that the
     /// `salvaged` rows do not reflect. This happens, for example, when SQLite's write-ahead log was
     /// lost.
-    pub(crate) fn is_behind_log(state: &Path, salvaged: &Salvaged) -> bool {
+    pub fn is_behind_log(state: &Path, salvaged: &Salvaged) -> bool {
         let Ok(log) = RepairLog::read(&DataDir::new(durable::parent(state))) else {
             return false;
         };

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::LoadedConfig;
-use crate::config::settings::HttpSection;
-use crate::config::values::Secret;
 use crate::http::ListenerAccess;
-use crate::os::own_unit;
-use crate::protocol::member_settings::{ApiProtection, RoleSummary, TokenDigest, hash_of_rights};
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::settings::HttpSection;
+use aspen_base::config::values::Secret;
+use aspen_base::os::own_unit;
+use aspen_base::protocol::member_settings::{
+    ApiProtection, RoleSummary, TokenDigest, hash_of_rights,
+};
 
 /// `access` must have applied `http`.
 pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProtection {

@@ -7,13 +7,13 @@ use clap::Parser;
 
 use super::environment::environment;
 use super::start_checks::check_config;
-use crate::config::settings::Settings;
-use crate::config::{
+use aspen_base::config::settings::Settings;
+use aspen_base::config::{
     self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
     service_variables,
 };
-use crate::migration::detect::facts::host_evidence::service_of_config;
-use crate::os::own_unit;
+use aspen_base::os::own_unit;
+use aspen_migration::migration::detect::facts::host_evidence::service_of_config;
 
 /// One node of an Aspen cluster: a Raft key-value store run by systemd.
 ///

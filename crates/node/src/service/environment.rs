@@ -4,13 +4,15 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::config::DEFAULT_FILE;
-use crate::config::launch::Launch;
-use crate::config::legacy_unit::{VARIABLE, service_config_in, value_in, variables_of_drop_in};
-use crate::config::translate::Translation;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::os::own_unit;
+use aspen_base::config::DEFAULT_FILE;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::legacy_unit::{
+    VARIABLE, service_config_in, value_in, variables_of_drop_in,
+};
+use aspen_base::config::translate::Translation;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::own_unit;
 
 /// The variables of this process, and those that it should have got.
 pub(super) fn environment() -> Vec<(OsString, OsString)> {

@@ -5,18 +5,18 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::own_credentials::CredentialError;
-use crate::config::ConfigError;
-use crate::fs::durable::DurableError;
-use crate::fs::lock::LockError;
 use crate::http::TlsError;
-use crate::migration::MigrationError;
-use crate::migration::detect::messages::{self, ExplainedError};
-use crate::os::exit::{Exit, cannot_listen};
-use crate::os::system_resources::TooFewFiles;
-use crate::os::threads::NoThread;
 use crate::raft::StartError;
 use crate::store::StorageError;
-use crate::telemetry::{Chain, TelemetryError, events};
+use aspen_base::config::ConfigError;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::fs::lock::LockError;
+use aspen_base::os::exit::{Exit, cannot_listen};
+use aspen_base::os::system_resources::TooFewFiles;
+use aspen_base::os::threads::NoThread;
+use aspen_base::telemetry::{Chain, TelemetryError, events};
+use aspen_migration::migration::MigrationError;
+use aspen_migration::migration::detect::messages::{self, ExplainedError};
 
 /// Why a node ends with an error: while it starts, serves or stops.
 #[derive(Debug, thiserror::Error)]

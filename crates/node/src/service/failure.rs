@@ -4,10 +4,10 @@ use super::Lifecycle;
 use super::error::NodeError;
 use super::migration::advice;
 use super::progress::StartStage;
-use crate::config::cluster_record::ClusterRecord;
-use crate::os::exit::Exit;
-use crate::os::systemd_notify::Notify;
-use crate::telemetry::{self, Chain};
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::systemd_notify::Notify;
+use aspen_base::telemetry::{self, Chain};
 
 /// Prints `error` to standard error, because logging is not set up yet. Returns its exit code.
 pub(super) fn report_setup_failure(error: &NodeError, notify: &Notify) -> Exit {

@@ -11,7 +11,7 @@ use super::Lifecycle;
 use super::error::NodeError;
 use super::http_socket::{HttpSocket, SocketToPass};
 use crate::http;
-use crate::os::pauses;
+use aspen_base::os::pauses;
 
 /// A handle to the running server.
 pub(super) struct HttpServer {

@@ -22,10 +22,10 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use crate::http::{AppState, NodePhase};
-use crate::os::blocking_pool::PROCESS;
-use crate::os::own_unit;
-use crate::os::systemd_notify::Notify;
 use crate::raft::Node;
+use aspen_base::os::blocking_pool::PROCESS;
+use aspen_base::os::own_unit;
+use aspen_base::os::systemd_notify::Notify;
 
 /// Its name in the descriptor store.
 const NAME: &str = "aspen-http";

@@ -13,11 +13,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::environment::environment;
-use crate::config::keys_and_defaults::KEYS;
-use crate::config::unit_credentials::{CredentialSource, invocation_link};
-use crate::config::unit_file::UnitSettings;
-use crate::config::{LoadedConfig, credential_update_file};
-use crate::os::own_unit;
+use aspen_base::config::keys_and_defaults::KEYS;
+use aspen_base::config::unit_credentials::{CredentialSource, invocation_link};
+use aspen_base::config::unit_file::UnitSettings;
+use aspen_base::config::{LoadedConfig, credential_update_file};
+use aspen_base::os::own_unit;
 
 const MANUAL: &str = "/usr/share/doc/aspen/docs/operate/security.md, \"Credentials\"";
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::Lifecycle;
 use super::signals::{Signal, Signals};
-use crate::config::values::MigrationMode;
 use crate::raft::Node;
+use aspen_base::config::values::MigrationMode;
 
 const STEP: &str = "add page checksums";
 /// How often progress is checked.

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use nix::unistd::Uid;
 
-use crate::config::LoadedConfig;
-use crate::fs::names::DataDir;
-use crate::fs::{durable, privacy, shell_quote};
-use crate::telemetry::events;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, privacy, shell_quote};
+use aspen_base::telemetry::events;
 
 /// Call it before the state machine is opened.
 pub(super) fn close_data(dir: &DataDir) {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::reload::Configuration;
-use crate::config::LoadedConfig;
-use crate::config::cluster_record::ClusterRecord;
-use crate::os::blocking_pool::blocking;
 use crate::raft::{Node, Options, Predecessors, RaftStatus};
-use crate::telemetry::{Chain, events};
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::telemetry::{Chain, events};
 
 /// Nothing signals that the cluster's ID has become known.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);

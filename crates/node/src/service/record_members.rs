@@ -8,13 +8,13 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::config::LoadedConfig;
-use crate::config::cluster_file::MemberLine;
-use crate::config::known_members::KnownMembers;
-use crate::fs::durable::{self, system_files};
-use crate::os::blocking_pool::blocking;
 use crate::raft::Node;
-use crate::telemetry::Chain;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_file::MemberLine;
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::fs::durable::{self, system_files};
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::telemetry::Chain;
 
 /// Nothing signals that the cluster's id or the address of an API has become known.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

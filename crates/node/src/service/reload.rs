@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{NodeArguments, api_protection, own_credentials};
-use crate::config::LoadedConfig;
-use crate::config::settings::{HttpSection, MigrationSection, Settings};
-use crate::config::values::Protection;
-use crate::fs::{durable, names};
 use crate::http::{AppState, ListenerAccess};
-use crate::migration::history;
-use crate::net::certificate;
-use crate::os::throttle::Throttle;
-use crate::protocol::member_settings::ApiProtection;
 use crate::raft::{self, Node};
-use crate::telemetry::{self, Chain, counters, events};
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::settings::{HttpSection, MigrationSection, Settings};
+use aspen_base::config::values::Protection;
+use aspen_base::fs::{durable, names};
+use aspen_base::net::certificate;
+use aspen_base::os::throttle::Throttle;
+use aspen_base::protocol::member_settings::ApiProtection;
+use aspen_base::telemetry::{self, Chain, counters, events};
+use aspen_migration::migration::history;
 
 /// The arguments and configuration of the start, and the components that a reload updates.
 pub(super) struct Configuration {

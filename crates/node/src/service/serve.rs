@@ -10,13 +10,13 @@ use super::error::NodeError;
 use super::http_server::HttpServer;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, OpenStorage, record_cluster, record_members, reload};
-use crate::fs::lock::LockedDir;
 use crate::http::AppState;
-use crate::os::blocking_pool::blocking;
-use crate::protocol::api::responses::without_node_id;
 use crate::raft::{Node, RaftStatus};
 use crate::store::{StateMachine, StorageError};
-use crate::telemetry::{self, events};
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::api::responses::without_node_id;
+use aspen_base::telemetry::{self, events};
 
 /// How often the node checks whether the data directory still exists. Writes to removed files can
 /// continue until the next check.

@@ -12,14 +12,14 @@ use super::reload::{self, Configuration};
 use super::start_checks::{self, check_config, check_legacy_unit, check_manual_start, dry_run};
 use super::start_watchdog::StartWatchdog;
 use super::{Lifecycle, NodeArguments, own_credentials};
-use crate::config::{ConfigError, LoadedConfig, legacy_unit};
-use crate::fs::names::DataDir;
 use crate::http::ListenerAccess;
-use crate::migration::detect::request::PlanCaller;
-use crate::migration::detect::standalone;
-use crate::os::system_resources;
-use crate::os::systemd_notify::Notify;
-use crate::telemetry;
+use aspen_base::config::{ConfigError, LoadedConfig, legacy_unit};
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::system_resources;
+use aspen_base::os::systemd_notify::Notify;
+use aspen_base::telemetry;
+use aspen_migration::migration::detect::request::PlanCaller;
+use aspen_migration::migration::detect::standalone;
 
 /// What remains to be done after the setup.
 pub(super) enum Setup {

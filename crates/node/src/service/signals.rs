@@ -9,8 +9,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals as Listener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::os::exit::Exit;
-use crate::os::threads;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::threads;
 
 /// The request that a signal makes of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

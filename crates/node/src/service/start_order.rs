@@ -16,9 +16,9 @@ use super::failure::report_setup_failure;
 use super::setup::{Setup, set_up};
 use super::start_steps::{check_thread_limit, listen_for_signals, start_event_loop};
 use super::{Lifecycle, NodeArguments};
-use crate::os::exit::Exit;
-use crate::os::systemd_notify::Notify;
-use crate::telemetry;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::systemd_notify::Notify;
+use aspen_base::telemetry;
 
 /// How long the event loop's last tasks may take. A client that keeps its connection open must not
 /// keep the process alive.
@@ -45,7 +45,7 @@ pub fn run(arguments: &NodeArguments) -> Exit {
 impl Lifecycle {
     /// The life of a node: lock, detect, migrate, open storage, start consensus, `READY=1`, serve, stop.
     ///
-    /// The steps of the migration are in `Executor::migrate`, in [`crate::migration::executor`].
+    /// The steps of the migration are in `Executor::migrate`, in [`aspen_migration::migration::executor`].
     /// A step returns `None` if a stop was requested while it ran.
     fn start_and_serve(&mut self, inherited_socket: Option<TcpListener>) -> Result<(), NodeError> {
         self.notify_starting();

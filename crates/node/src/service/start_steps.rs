@@ -12,18 +12,18 @@ use super::migration::ReadyToOpen;
 use super::serve::{self, ReadyStatus};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, OpenStorage, node_options, private_files, record_cluster, start_checks};
-use crate::config::values::Backend;
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
 use crate::http::NodePhase;
-use crate::migration::live::StorageToOpen;
-use crate::os::blocking_pool::{MAX_THREADS, blocking};
-use crate::os::system_resources::sigbus;
-use crate::os::threads;
 use crate::raft::{self, Node, StartError};
 use crate::store::{self, StateMachine, StorageError, disk_reserve};
-use crate::telemetry::{self, events};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::blocking_pool::{MAX_THREADS, blocking};
+use aspen_base::os::system_resources::sigbus;
+use aspen_base::os::threads;
+use aspen_base::telemetry::{self, events};
+use aspen_migration::migration::live::StorageToOpen;
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
 /// signals, write the text log and the Raft log, apply entries, run checkpoints, and wait for the

@@ -14,10 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use procfs::process::Process;
 
-use crate::os::exit::Exit;
-use crate::os::systemd_notify::Notify;
-use crate::os::threads::{self, NoThread};
-use crate::telemetry::{self, events};
+use aspen_base::os::exit::Exit;
+use aspen_base::os::systemd_notify::Notify;
+use aspen_base::os::threads::{self, NoThread};
+use aspen_base::telemetry::{self, events};
 
 /// How long a start may go without progress.
 const LIMIT: Duration = Duration::from_mins(5);

@@ -9,7 +9,7 @@ use super::http_server::HttpServer;
 use super::{Lifecycle, http_socket};
 use crate::http::NodePhase;
 use crate::raft::Node;
-use crate::telemetry::{self, events};
+use aspen_base::telemetry::{self, events};
 
 /// How long requests that are under way may still take after the server stops accepting new ones.
 const DRAIN_TIME: Duration = Duration::from_secs(5);

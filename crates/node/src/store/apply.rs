@@ -1,11 +1,11 @@
 //! What each request does, written once for all backends.
 
 use super::Applied;
-use crate::model::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCondition};
-use crate::model::expiry::Expiry;
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use crate::store::eviction::evicts;
+use aspen_base::model::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCondition};
+use aspen_base::model::expiry::Expiry;
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::{self, LogId, RecordError, StoredMembership};
 
 /// What applying an entry did. Unless its outcome is [`Outcome::Done`], no key has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -91,7 +91,7 @@ fn apply_once<R: Rows>(
     let (key, fingerprint) = (&request.key, request.fingerprint);
     if let Some((first_index, record)) = rows.find_record(key)? {
         match newest {
-            Some(newest) if evicts(&newest, &record) => rows.evict_records(newest)?,
+            Some(newest) if evicts(newest, &record) => rows.evict_records(newest)?,
             _ => return Ok(record.replay(first_index, fingerprint).into()),
         };
     }

@@ -13,12 +13,12 @@ use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError,
 };
-use crate::config::values::Backend;
-use crate::model::entry::Entry;
-use crate::model::expiry::Expiries;
-use crate::model::raft_metadata::LogId;
-use crate::rows::metadata::Metadata;
 use crate::store::eviction::Recollection;
+use aspen_base::config::values::Backend;
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::rows::metadata::Metadata;
 
 /// Work that reads all data in one read transaction.
 pub(super) type FullScan<'a> =
@@ -79,7 +79,7 @@ pub(super) trait ReadView {
     /// Reads the metadata records and the TTLs.
     fn metadata(&self) -> Result<Metadata, StorageError>;
     /// Drops the parts of the file from the page cache that differ from the disk, and returns whether
-    /// there were any: see [`drop_stale`](crate::fs::page_cache::drop_stale).
+    /// there were any: see [`drop_stale`](aspen_base::fs::page_cache::drop_stale).
     fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool;
     /// The total for a scrub's progress: the number of pairs, times how often
     /// [`check_structure`](Self::check_structure) and [`scan`](Self::scan) together visit each pair.

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::apply::MetadataChange;
 use super::{Applied, StorageError};
-use crate::model::entry::{Entry, Payload};
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::entry::{Entry, Payload};
+use aspen_base::model::raft_metadata::LogId;
 
 /// Bytes of entries in one transaction of the copy.
 const BATCH_BYTES: u64 = 4 << 20;

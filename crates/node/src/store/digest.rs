@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::StateDigests;
-use crate::datafile::reader::Source;
-use crate::model::checksum::RowSum;
-use crate::model::digest::{Digester, RowBatch};
-use crate::model::{expiry, idempotency};
-use crate::rows::metadata::Metadata;
-use crate::rows::read_error::SourceError;
-use crate::rows::sink::StopScan;
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::digest::{Digester, RowBatch};
+use aspen_base::model::{expiry, idempotency};
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::rows::sink::StopScan;
 
 /// The options of a [scrub](super::StateMachine::scrub).
 #[non_exhaustive]
@@ -80,7 +80,7 @@ impl<'a> Digesting<'a> {
 
 /// Computes the digests of a file that no node has open. Also returns whether the file has a row
 /// checksum, and fails if the rows do not match that checksum. Calls `on_pair` for each pair that it reads.
-pub(crate) fn digest_file(
+pub fn digest_file(
     source: &Source,
     metadata: &Metadata,
     on_pair: &dyn Fn(),

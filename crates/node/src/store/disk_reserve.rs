@@ -27,15 +27,15 @@ use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::StorageError;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
-use crate::model::entry::{Change, Entry, Payload, Request};
-use crate::os::threads::{self, NoThread};
-use crate::sqlite::PAGE_BYTES;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
+use aspen_base::model::entry::{Change, Entry, Payload, Request};
+use aspen_base::os::threads::{self, NoThread};
+use aspen_migration::sqlite::PAGE_BYTES;
 
 /// The space that is kept for a stop and a start, on the smallest volume.
-pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
+pub const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -267,7 +267,7 @@ impl Measurement {
 
 /// The free space that a backup needs for so many `copies` of the `live` data. Twice the reserve stays free,
 /// because a member with less would no longer take over as leader.
-pub(crate) fn needed_for_backup(live: u64, copies: u64, reserved: u64) -> u64 {
+pub fn needed_for_backup(live: u64, copies: u64, reserved: u64) -> u64 {
     copies * live + 2 * reserved
 }
 

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use indicatif::DecimalBytes;
 
-use crate::fs::durable::DurableError;
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
-use crate::os::system_resources::Exhausted;
-use crate::redb::open;
-use crate::rows::read_error::SourceError;
-use crate::rows::write_error::TargetError;
-use crate::sqlite::{self, OpenError};
+use aspen_base::fs::durable::DurableError;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::system_resources::Exhausted;
+use aspen_migration::redb::open;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::rows::write_error::TargetError;
+use aspen_migration::sqlite::{self, OpenError};
 
 /// Why the state machine cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! How many records of idempotent writes (`model::idempotency`) the state machine keeps, and whether a
 //! record will outlast further writes. The limits decide the replicated state, so all members need the same.
 
-use crate::model::idempotency::{self, IdempotencyRecord, MAX_RECORD_BYTES};
+use aspen_base::model::idempotency::{self, IdempotencyRecord, MAX_RECORD_BYTES};
 
 /// Maximum number of records. At 10,000 idempotent writes a second, the records cover the last
 /// 26 seconds. That is more than twice as long as a node tries to confirm a write, so a client's
@@ -88,7 +88,7 @@ impl Recollection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::idempotency::RecordedOutcome;
+    use aspen_base::model::idempotency::RecordedOutcome;
 
     #[test]
     fn the_oldest_record_is_evicted_when_count_or_size_exceeds_its_limit() {

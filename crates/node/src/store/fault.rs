@@ -5,14 +5,14 @@ use nix::libc;
 use rusqlite::ffi;
 
 use super::StorageError;
-use crate::fs::durable;
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
-use crate::redb::open;
-use crate::rows::read_error::SourceError;
-use crate::rows::write_error::TargetError;
-use crate::sqlite::read::SqliteError;
-use crate::sqlite::{self, OpenError};
+use aspen_base::fs::durable;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
+use aspen_migration::redb::open;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::rows::write_error::TargetError;
+use aspen_migration::sqlite::read::SqliteError;
+use aspen_migration::sqlite::{self, OpenError};
 
 /// What an error says about the file or its disk. The strings describe the cause, for messages.
 #[derive(Debug, PartialEq, Eq)]

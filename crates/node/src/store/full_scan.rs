@@ -7,9 +7,9 @@ use super::backend::{BackendFile, ReadView, StorageBackend};
 use super::digest::{Digesting, Scrub};
 use super::running_checksum::Correction;
 use super::{StateDigests, StorageError};
-use crate::model::checksum::{Coverage, RowSum};
-use crate::os::throttle;
-use crate::rows::metadata::Metadata;
+use aspen_base::model::checksum::{Coverage, RowSum};
+use aspen_base::os::throttle;
+use aspen_migration::rows::metadata::Metadata;
 
 /// A scrub lets the throttle pause it once every so many rows. That many small rows take less than a
 /// millisecond.

@@ -25,17 +25,17 @@ use super::pagination::{self, Collector};
 use super::{
     Applied, Effect, Query, QueryResult, Range, StateDigests, StorageError, snapshot_file,
 };
-use crate::config::values::Backend;
-use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names};
-use crate::model::entry::Entry;
-use crate::model::expiry::{Expiries, Expiry};
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata;
-use crate::rows::metadata::Metadata;
-use crate::rows::sink::StopScan;
 use crate::store::eviction::Recollection;
 use crate::store::eviction::evicts;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::{Expiries, Expiry};
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::sink::StopScan;
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
@@ -149,7 +149,7 @@ impl Rows for Data {
 
     fn evict_records(&mut self, newest: &IdempotencyRecord) -> Result<(), Self::Error> {
         while let Some(oldest) = self.idempotency.first_entry()
-            && evicts(&newest, &oldest.get().1)
+            && evicts(newest, &oldest.get().1)
         {
             self.index_by_key.remove(&oldest.remove().0);
         }

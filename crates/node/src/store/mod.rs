@@ -25,7 +25,7 @@
 //!
 //! Invariants:
 //!
-//! - [`open`] accepts only the result of [`migration::prepare`](crate::migration::prepare), so that data
+//! - [`open`] accepts only the result of [`migration::prepare`](aspen_migration::migration::prepare), so that data
 //!   which should have been migrated cannot be opened by mistake.
 //! - The state machine on disk may lag behind the Raft log, but is never torn: rows and `last_applied`
 //!   change in one transaction. Changes that a crash undoes are applied again from the log.
@@ -36,7 +36,7 @@
 //! - A file's row checksum changes in the same transaction as its rows. If the rows do not match the row
 //!   checksum, snapshots, digests and compactions fail.
 
-pub(crate) mod disk_reserve;
+pub mod disk_reserve;
 pub(crate) mod eviction;
 
 mod apply;
@@ -66,7 +66,7 @@ use self::backend::StorageBackend;
 pub(crate) use self::compaction::ReadLog;
 pub(crate) use self::compaction::Replayer;
 pub(crate) use self::digest::Scrub;
-pub(crate) use self::digest::digest_file;
+pub use self::digest::digest_file;
 pub(crate) use self::error::StorageError;
 pub(crate) use self::fault::Fault;
 pub use self::live::CatchUp;
@@ -74,14 +74,14 @@ pub(crate) use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
 pub(crate) use self::snapshot_file::write as write_snapshot;
 pub(crate) use self::sqlite::failed_pages::without_row_check;
-pub(crate) use self::sqlite::lock_holders::require_unused;
+pub use self::sqlite::lock_holders::require_unused;
 pub use self::state_machine::StateMachine;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::{attributes_and_quota, names};
-use crate::migration::{Prepared, StorageLocation};
-use crate::model::digest::RowsDigest;
-use crate::model::raft_metadata::{LogId, StoredMembership};
 pub(crate) use crate::store::query::{Query, QueryResult};
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::{attributes_and_quota, names};
+use aspen_base::model::digest::RowsDigest;
+use aspen_base::model::raft_metadata::{LogId, StoredMembership};
+use aspen_migration::migration::{Prepared, StorageLocation};
 
 /// How far a state machine has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub struct Applied {
     pub membership: StoredMembership,
     /// The cluster's ID, once its members have agreed on one.
     pub cluster: Option<String>,
-    /// The cluster's [feature level](crate::model::compatibility).
+    /// The cluster's [feature level](aspen_base::model::compatibility).
     pub feature_level: u32,
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use super::{PairPage, Range};
-use crate::model::limits::MAX_KEY_BYTES;
+use aspen_base::model::limits::MAX_KEY_BYTES;
 
 /// A page ends once it exceeds this size, even if its last key is too long for a client to send as
 /// `after`.

@@ -1,8 +1,8 @@
 //! A read in one consistent view of a state machine.
 
 use super::{PairPage, Range};
-use crate::model::expiry::Expiry;
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::expiry::Expiry;
+use aspen_base::model::raft_metadata::LogId;
 
 /// What to read.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,4 @@
-//! Updates a file's [row checksum](crate::model::checksum) whenever its rows change, for SQLite and redb.
+//! Updates a file's [row checksum](aspen_base::model::checksum) whenever its rows change, for SQLite and redb.
 //!
 //! A write subtracts the hash of the old row, as read from the file, and adds the hash of the new row. So
 //! overwriting a corrupt row does not make the checksum match again. That is intended: the corrupt row
@@ -6,12 +6,12 @@
 
 use super::apply::{Effect, Rows, apply};
 use super::compaction::ChangedRecords;
-use crate::model::checksum::{CHECKSUM, Coverage, RowChecksum, RowSum};
-use crate::model::entry::Entry;
-use crate::model::expiry::Expiry;
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
-use crate::os::panics::assert_invariant;
+use aspen_base::model::checksum::{CHECKSUM, Coverage, RowChecksum, RowSum};
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::Expiry;
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
+use aspen_base::os::panics::assert_invariant;
 
 /// What the row checksum needs from a backend's open transaction, in addition to [`Rows`].
 pub(super) trait StoredRows: Rows<Removed = RowSum> {

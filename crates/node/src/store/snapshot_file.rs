@@ -8,16 +8,16 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
-use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::redb::tables::FileRole;
-use crate::rows::control::CopyControl;
-use crate::rows::expected::Expected;
-use crate::rows::metadata::Metadata;
-use crate::rows::stream::{self, RowSender};
-use crate::sqlite::build::Purpose;
-use crate::sqlite::vfs::checked_pages;
-use crate::sqlite::{self, OpenError, build};
+use aspen_base::fs::durable;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::redb::tables::FileRole;
+use aspen_migration::rows::control::CopyControl;
+use aspen_migration::rows::expected::Expected;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::stream::{self, RowSender};
+use aspen_migration::sqlite::build::Purpose;
+use aspen_migration::sqlite::vfs::checked_pages;
+use aspen_migration::sqlite::{self, OpenError, build};
 
 impl From<&Metadata> for Applied {
     fn from(metadata: &Metadata) -> Self {

@@ -12,16 +12,16 @@ use super::{
     Applied, Checkpoint, Effect, PairPage, Query, QueryResult, Range, ReadLog, Scrub, Sizes,
     StateDigests, StorageError, full_scan, snapshot_file,
 };
-use crate::config::values::Backend;
-use crate::fs::names::DataDir;
-use crate::migration::Prepared;
-use crate::migration::live::LiveSource;
-use crate::model::checksum::Coverage;
-use crate::model::entry::Entry;
-use crate::model::expiry::Expiries;
-use crate::model::raft_metadata::LogId;
-use crate::redb::check::CommitChoice;
 use crate::store::eviction::Recollection;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::checksum::Coverage;
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::migration::Prepared;
+use aspen_migration::migration::live::LiveSource;
+use aspen_migration::redb::check::CommitChoice;
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.

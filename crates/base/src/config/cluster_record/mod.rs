@@ -8,7 +8,7 @@
 //! This is a stored format: see docs/internals/formats.md.
 
 mod places;
-pub(crate) mod position;
+pub mod position;
 
 use std::path::{Path, PathBuf};
 
@@ -29,18 +29,18 @@ const MAX_FORMER: usize = 32;
 const MODE: u32 = 0o644;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClusterRecord {
+pub struct ClusterRecord {
     /// `None` until the cluster has agreed on its ID.
-    pub(crate) cluster_id: Option<String>,
+    pub cluster_id: Option<String>,
     /// False from `start-empty` until the node has a cluster again.
-    pub(crate) has_data: bool,
-    pub(crate) has_other_members: bool,
+    pub has_data: bool,
+    pub has_other_members: bool,
     /// The clusters that this one has replaced on this machine, the oldest one first.
-    pub(crate) former: Vec<String>,
+    pub former: Vec<String>,
     /// A log index that one of these clusters has reached. A restore skips beyond it.
     #[serde(default)]
-    pub(crate) index: u64,
-    pub(crate) data_dir: PathBuf,
+    pub index: u64,
+    pub data_dir: PathBuf,
     /// Of the data directory, like `file_system` and `inode`.
     mount_point: PathBuf,
     file_system: Option<u64>,
@@ -55,11 +55,11 @@ pub(crate) struct ClusterRecord {
     generation: u64,
     /// All copies, the one that counts first.
     #[serde(skip)]
-    pub(crate) files: Vec<PathBuf>,
+    pub files: Vec<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotRecorded {
+pub enum NotRecorded {
     #[error(transparent)]
     File(#[from] DurableError),
     #[error("its unit leaves it no directory that outlasts a stop")]
@@ -68,12 +68,12 @@ pub(crate) enum NotRecorded {
 
 impl ClusterRecord {
     /// The record of the node that this process runs.
-    pub(crate) fn read(config: &LoadedConfig) -> Option<Self> {
+    pub fn read(config: &LoadedConfig) -> Option<Self> {
         Self::in_unit(config, own_unit::node_service())
     }
 
     /// The record of a node with `config` in `unit`, or in a shell.
-    pub(crate) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Option<Self> {
+    pub fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Option<Self> {
         let data_dir = data_dir(config);
         let mut found = Self::all(config);
         found.retain(|(record, _)| record.is_of(config, unit));
@@ -120,7 +120,7 @@ impl ClusterRecord {
 
     /// The positions that this node's data must have reached, if it has their incarnation: that of any member,
     /// and this node's in another directory. A single node's disk may be put back to a snapshot.
-    pub(crate) fn binding_positions(config: &LoadedConfig) -> Vec<RecordedPosition> {
+    pub fn binding_positions(config: &LoadedConfig) -> Vec<RecordedPosition> {
         let mut records = Self::all(config);
         records.retain(|(record, _)| {
             record.has_other_members
@@ -132,7 +132,7 @@ impl ClusterRecord {
     }
 
     /// Opens the file for the position of the node that this process runs, on another disk if it can.
-    pub(crate) fn open_position(config: &LoadedConfig) -> Option<PositionFile> {
+    pub fn open_position(config: &LoadedConfig) -> Option<PositionFile> {
         let data_dir = data_dir(config);
         let mut places = places::to_write(config, &Self::read(config).unwrap_or_default().files);
         places.sort_by_key(|place| is_on_data_disk(place, &data_dir));
@@ -150,7 +150,7 @@ impl ClusterRecord {
     /// The mount point at which the disk of this data directory is missing. What the directory holds now
     /// was hidden under that disk. A sandbox can make mount points of its own, so the directory must be
     /// another one too. Either of its numbers alone can change at a boot, on XFS or on an overlay.
-    pub(crate) fn missing_mount(&self, config: &LoadedConfig) -> Option<PathBuf> {
+    pub fn missing_mount(&self, config: &LoadedConfig) -> Option<PathBuf> {
         let data_dir = data_dir(config);
         if !self.is_for(&data_dir) || self.inode == places::inode(&data_dir) {
             return None;
@@ -166,7 +166,7 @@ impl ClusterRecord {
 
     /// The record of a node that is now in `cluster_id`. Going back to a former cluster gives up the
     /// later ones, so that their data is refused from then on.
-    pub(crate) fn in_cluster(mut self, cluster_id: Option<String>) -> Self {
+    pub fn in_cluster(mut self, cluster_id: Option<String>) -> Self {
         if cluster_id != self.cluster_id {
             let earlier = self
                 .former
@@ -188,7 +188,7 @@ impl ClusterRecord {
 
     /// Makes this the record of the node that this process runs. Does nothing if it is that already, or if
     /// the data is not meant to last.
-    pub(crate) fn write(self, config: &LoadedConfig) -> Result<(), NotRecorded> {
+    pub fn write(self, config: &LoadedConfig) -> Result<(), NotRecorded> {
         let stored = Self::read(config).unwrap_or_default();
         let data_dir = data_dir(config);
         let mut record = Self {
@@ -276,7 +276,7 @@ fn config_file(config: &LoadedConfig) -> Option<PathBuf> {
     config.regular_file().map(absolute)
 }
 
-pub(crate) fn file_name(data_dir: &Path) -> String {
+pub fn file_name(data_dir: &Path) -> String {
     let hash = xxhash_rust::xxh3::xxh3_64(data_dir.as_os_str().as_encoded_bytes());
     format!("{PREFIX}{hash:016x}")
 }

@@ -21,13 +21,13 @@ pub(super) const SUFFIX: &str = ".position";
 
 /// The content of one file.
 #[derive(Clone, Debug)]
-pub(crate) struct RecordedPosition {
-    pub(crate) file: PathBuf,
+pub struct RecordedPosition {
+    pub file: PathBuf,
     /// See `places::directory_id`.
     directory: u64,
     /// All copies of a data directory have its incarnation. A restore or a join draws a new one.
-    pub(crate) incarnation: u128,
-    pub(crate) reached: LogId,
+    pub incarnation: u128,
+    pub reached: LogId,
 }
 
 impl RecordedPosition {
@@ -60,7 +60,7 @@ pub(super) fn is_held_by_other(record: &Path, directory: u64) -> bool {
 
 /// The file of a running node, which holds its lock.
 #[derive(Debug)]
-pub(crate) struct PositionFile {
+pub struct PositionFile {
     file: File,
     directory: u64,
     noted: Mutex<Option<LogId>>,
@@ -83,7 +83,7 @@ impl PositionFile {
         })
     }
 
-    pub(crate) fn note(&self, incarnation: u128, reached: LogId) {
+    pub fn note(&self, incarnation: u128, reached: LogId) {
         let mut noted = self.noted.lock();
         if Some(reached) <= *noted {
             return;

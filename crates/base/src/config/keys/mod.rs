@@ -2,7 +2,7 @@
 //! It uses `values` and `log_filter`, and reads no source.
 
 pub(crate) mod key_names;
-pub(crate) mod keys_and_defaults;
+pub mod keys_and_defaults;
 pub(crate) mod legacy_keys;
 pub(crate) mod protection_names;
 pub(crate) mod value_types;

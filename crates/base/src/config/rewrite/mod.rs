@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use xattr::FileExt as _;
 
-pub(crate) use self::set::{NewSetting, with_settings};
+pub use self::set::{NewSetting, with_settings};
 use super::sources::config_file::MAX_FILE;
 use super::values::Backend;
 use crate::fs::durable::{self, DurableError};
@@ -80,7 +80,7 @@ pub struct RewriteError {
     /// The file, as it was named.
     pub path: PathBuf,
     /// The setting of the backend that the operator should write in place of the file's own.
-    pub(crate) by_hand: String,
+    pub by_hand: String,
     /// What failed.
     #[source]
     pub failure: RewriteFailure,
@@ -174,28 +174,28 @@ pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutco
 }
 
 /// Sets keys in the configuration file `path`, or in the file that it is a link to.
-pub(crate) fn set(path: &Path, settings: &[NewSetting]) -> Result<RewriteOutcome, RewriteFailure> {
+pub fn set(path: &Path, settings: &[NewSetting]) -> Result<RewriteOutcome, RewriteFailure> {
     rewrite(path, &|text| with_settings(text, settings))
 }
 
 /// Whether a configuration file records a migration. False if it cannot be read.
 #[must_use]
-pub(crate) fn records_migration(path: &Path) -> bool {
+pub fn records_migration(path: &Path) -> bool {
     edit::has_record(&text_of(path))
 }
 
 /// The backup of the migration that a configuration file records.
-pub(crate) fn recorded_backup(path: &Path) -> Option<PathBuf> {
+pub fn recorded_backup(path: &Path) -> Option<PathBuf> {
     edit::recorded_backup(&text_of(path)).map(PathBuf::from)
 }
 
 /// Whether a configuration file sets a backend other than `backend`. False if it cannot be read.
-pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
+pub fn names_other_backend(path: &Path, backend: Backend) -> bool {
     edit::backend_in(&text_of(path)).is_some_and(|(named, _)| named != backend)
 }
 
 /// The text of a configuration file. Empty if the file cannot be read.
-pub(crate) fn text_of(path: &Path) -> String {
+pub fn text_of(path: &Path) -> String {
     let read = durable::follow(path).ok().and_then(|path| read(&path).ok());
     read.map_or_else(String::new, |(_, text)| text)
 }

@@ -11,21 +11,18 @@ use crate::config::{LoadedConfig, Origin};
 
 impl LoadedConfig {
     /// The data directory that the file sets.
-    pub(crate) fn data_dir_in_file(&self) -> Option<PathBuf> {
+    pub fn data_dir_in_file(&self) -> Option<PathBuf> {
         self.value_in_file("node.data_dir")?.deserialize().ok()
     }
 
     /// The data directories that any source sets, whether or not another overrides it.
-    pub(crate) fn given_data_dirs(&self) -> impl Iterator<Item = PathBuf> {
+    pub fn given_data_dirs(&self) -> impl Iterator<Item = PathBuf> {
         let given = self.given.iter().filter(|it| it.path == "node.data_dir");
         given.filter_map(|it| it.value.deserialize().ok())
     }
 
     /// The default data directory for the node id in the file.
-    pub(crate) fn default_data_dir_of_file(
-        &self,
-        variables: &[(OsString, OsString)],
-    ) -> Option<PathBuf> {
+    pub fn default_data_dir_of_file(&self, variables: &[(OsString, OsString)]) -> Option<PathBuf> {
         let id = self.value_in_file("node.id");
         let id = id.and_then(|id| id.deserialize().ok());
         let default = ConfigSource::default_data_dir(variables, id.unwrap_or(MIN_NODE_ID));

@@ -11,9 +11,9 @@ use crate::config::keys::value_types::split_leaf;
 /// A key and the value that it is to have. It is not `Debug`-printed with its value, which may be a
 /// secret.
 #[derive(Clone)]
-pub(crate) struct NewSetting {
+pub struct NewSetting {
     /// The whole path, such as `http.listen`.
-    pub(crate) key: String,
+    pub key: String,
     value: Value,
 }
 
@@ -29,20 +29,20 @@ impl NewSetting {
         Self { key, value }
     }
 
-    pub(crate) fn text(key: &str, text: &str) -> Self {
+    pub fn text(key: &str, text: &str) -> Self {
         Self::new(key, text.into())
     }
 
-    pub(crate) fn path(key: &str, path: &Path) -> Self {
+    pub fn path(key: &str, path: &Path) -> Self {
         Self::text(key, &path.to_string_lossy())
     }
 
-    pub(crate) fn boolean(key: &str, value: bool) -> Self {
+    pub fn boolean(key: &str, value: bool) -> Self {
         Self::new(key, value.into())
     }
 
     /// TOML's integers end at `i64::MAX`; the loader also reads a number from text.
-    pub(crate) fn number(key: &str, number: u64) -> Self {
+    pub fn number(key: &str, number: u64) -> Self {
         match i64::try_from(number) {
             Ok(number) => Self::new(key, number.into()),
             Err(_) => Self::text(key, &number.to_string()),
@@ -55,7 +55,7 @@ impl NewSetting {
 }
 
 /// Returns `text` with these settings. All other lines stay as they are.
-pub(crate) fn with_settings(text: &str, settings: &[NewSetting]) -> Result<String, RewriteFailure> {
+pub fn with_settings(text: &str, settings: &[NewSetting]) -> Result<String, RewriteFailure> {
     let mut text = text.to_owned();
     for setting in settings {
         let (table, name) = split_leaf(&setting.key);

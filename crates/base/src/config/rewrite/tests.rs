@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use nix::unistd::{Gid, Uid};
 
 use super::*;
-use crate::config::tests::unprivileged;
+use common::unprivileged;
 
 mod shapes;
 

@@ -16,20 +16,20 @@ use crate::fs::names::with_suffix;
 use crate::input::secret;
 
 /// The directories from which systemd loads the units' credentials. Only root can read them there.
-pub(crate) const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
+pub const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
 /// No set of credentials is longer.
 const MAX_UPDATE_BYTES: u64 = 1 << 20;
 
 /// Credentials that replace those of the start, by key. `None` removes one.
-pub(crate) type CredentialUpdate = BTreeMap<String, Option<String>>;
+pub type CredentialUpdate = BTreeMap<String, Option<String>>;
 
 /// The key of a [`CredentialUpdate`] that is no credential, but a file of settings: see `service_file`.
-pub(crate) const SERVICE_TABLE: &str = "http";
+pub const SERVICE_TABLE: &str = "http";
 
 /// The file of the [`CredentialUpdate`] for the service that has this `$INVOCATION_ID`, as JSON.
-pub(crate) fn credential_update_file(invocation: impl AsRef<Path>) -> PathBuf {
+pub fn credential_update_file(invocation: impl AsRef<Path>) -> PathBuf {
     Path::new("/run/aspen-credentials").join(invocation)
 }
 

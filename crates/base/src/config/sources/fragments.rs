@@ -35,7 +35,7 @@ pub(super) const NOT_UNICODE: &str = "found a value that is not Unicode, expecte
 
 /// Where a value comes from. `Display` gives the text for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// No source sets the value.
     Default,
     /// The configuration file.

@@ -13,7 +13,7 @@ use crate::input::secret;
 
 /// Who reads the configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadBy {
+pub enum ReadBy {
     Node,
     /// A client, which may lack the node's permissions, and sends the token where the file says.
     Client,

@@ -20,9 +20,7 @@ use crate::config::{ConfigError, DEFAULT_FILE};
 use crate::fs::durable;
 
 /// The variables in the environment files of the packaged service that has this `config`.
-pub(crate) fn variables_of_service(
-    config: &Path,
-) -> Result<Vec<(OsString, OsString)>, ConfigError> {
+pub fn variables_of_service(config: &Path) -> Result<Vec<(OsString, OsString)>, ConfigError> {
     let mut files = vec![DEFAULT_ENVIRONMENT_FILE.to_owned()];
     if let Some(instance) = config.file_stem().filter(|_| config != DEFAULT_FILE) {
         files.push(format!("{DEFAULT_ENVIRONMENT_FILE}@{}", instance.display()));

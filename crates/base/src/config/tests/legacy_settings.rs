@@ -202,7 +202,7 @@ fn a_rewritten_legacy_file_keeps_its_lines_and_loads_on_sqlite() {
 
 #[test]
 fn the_manual_names_each_legacy_setting() {
-    let page = include_str!("../../../docs/migrate/legacy-reference.md");
+    let page = include_str!("../../../../../docs/migrate/legacy-reference.md");
     let (_, section) = page.split_once("### All settings\n").unwrap();
     let section = section.split("\n#").next().unwrap();
     for key in LEGACY_KEYS {

@@ -65,7 +65,7 @@ fn an_unreadable_file_is_a_permission_error() {
     std::fs::set_permissions(given.dir.path(), open).unwrap();
     let closed = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(given.path(), closed).unwrap();
-    if let Some(error) = unprivileged(4242, || given.load().unwrap_err()) {
+    if let Some(error) = common::unprivileged(4242, || given.load().unwrap_err()) {
         let path = given.path().display().to_string();
         assert_eq!(
             error.to_string(),

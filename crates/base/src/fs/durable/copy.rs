@@ -187,7 +187,7 @@ pub fn start_writeback(file: &File, offset: u64, length: u64) {
 ///
 /// # Errors
 /// When the disk has failed or is full. A later fsync of `file` does not report that error again.
-pub(crate) fn write_back_and_wait(file: &File, offset: u64, length: u64) -> io::Result<()> {
+pub fn write_back_and_wait(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
@@ -203,17 +203,17 @@ pub(crate) fn write_back_and_wait(file: &File, offset: u64, length: u64) -> io::
 /// Tells the kernel to read far ahead: the file is read from end to end. This is only a hint, so
 /// errors are ignored. Prefer it to [`read_ahead`] for a whole file: the kernel's own read-ahead is
 /// faster, because it caches the file in larger units (folios).
-pub(crate) fn advise_sequential(file: &File) {
+pub fn advise_sequential(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_SEQUENTIAL);
 }
 
 /// Tells the kernel not to read ahead: reads jump between distant places. This is only a hint.
-pub(crate) fn advise_random(file: &File) {
+pub fn advise_random(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
 }
 
 /// Asks the kernel to start reading a range, without waiting. This is only a hint.
-pub(crate) fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
+pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     let end = offset.saturating_add(length);
     // Request the range twice. Long requests come first, because they need fewer disk operations.
     // Short requests follow, and cover whatever the kernel cut from the long ones.
@@ -232,11 +232,11 @@ pub(crate) fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
 
 /// Asks the kernel to drop a range from the page cache, because the range is not read again soon.
 /// A `length` of 0 means up to the end of the file. This is only a hint.
-pub(crate) fn drop_cached_range(file: &File, offset: u64, length: u64) {
+pub fn drop_cached_range(file: &File, offset: u64, length: u64) {
     drop_cached_range_of(file.as_fd(), offset, length);
 }
 
-pub(crate) fn drop_cached_range_of(file: BorrowedFd<'_>, offset: u64, length: u64) {
+pub fn drop_cached_range_of(file: BorrowedFd<'_>, offset: u64, length: u64) {
     advise(
         file,
         offset,
@@ -248,7 +248,7 @@ pub(crate) fn drop_cached_range_of(file: BorrowedFd<'_>, offset: u64, length: u6
 /// Asks the kernel to drop the file `path` from the page cache, so that later reads come from the
 /// disk. After a failed sync, the page cache still holds data that has not reached the disk. Does
 /// nothing if the file cannot be opened.
-pub(crate) fn drop_page_cache(path: &Path) {
+pub fn drop_page_cache(path: &Path) {
     if let Ok(file) = super::open(path) {
         drop_cached_range(&file, 0, 0);
     }
@@ -256,7 +256,7 @@ pub(crate) fn drop_page_cache(path: &Path) {
 
 /// Like `drop_page_cache`, for a file that is about to be read and fits into memory. Also reads the
 /// file ahead in sequence, which is faster than reading it page by page.
-pub(crate) fn reload_page_cache(path: &Path) {
+pub fn reload_page_cache(path: &Path) {
     if let Ok(file) = super::open(path) {
         drop_cached_range(&file, 0, 0);
         let (mut at, length) = (0, file.metadata().map_or(0, |metadata| metadata.len()));
@@ -274,7 +274,7 @@ pub(crate) fn reload_page_cache(path: &Path) {
 /// data instead of using the file's block count, which on ZFS is out of date for some seconds after
 /// a write.
 #[must_use]
-pub(crate) fn has_data(file: &File, bytes: u64) -> bool {
+pub fn has_data(file: &File, bytes: u64) -> bool {
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     let (mut at, mut found) = (0, 0);
     while found < bytes {

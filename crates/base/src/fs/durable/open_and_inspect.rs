@@ -35,18 +35,18 @@ pub fn open_to_write(path: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// As [`open_to_write`], or when it cannot be made.
-pub(crate) fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
+pub fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
     DirectoryEntry::of(path)?.open_or_create(OFlag::O_WRONLY | OFlag::O_APPEND, mode)
 }
 
 /// Metadata of the directory entry `path`. A symbolic link is not followed.
-pub(crate) fn metadata(path: &Path) -> io::Result<Metadata> {
+pub fn metadata(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.metadata()
 }
 
 /// Fails unless `path` is a regular file. For a link, the error names its target. Call this before
 /// a library opens the file: the library's error would say less.
-pub(crate) fn require_file(path: &Path) -> io::Result<Metadata> {
+pub fn require_file(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.require_file()
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn require_file(path: &Path) -> io::Result<Metadata> {
 ///
 /// # Errors
 /// The path of the first such file, and what is wrong with it.
-pub(crate) fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Error)> {
+pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Error)> {
     for companion in names::sqlite_companions(database) {
         let entry = DirectoryEntry::of(&companion);
         match entry.and_then(|entry| entry.refuse_foreign_hard_link(&entry.require_file()?)) {
@@ -71,19 +71,19 @@ pub(crate) fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, 
 
 /// Fails unless `path` leads to a directory. Symbolic links are followed, for example to another
 /// disk. (Links to data files are refused.)
-pub(crate) fn require_dir(path: &Path) -> io::Result<()> {
+pub fn require_dir(path: &Path) -> io::Result<()> {
     directory_handle::open_directory(path).map(drop)
 }
 
 /// Whether `path` leads to a directory.
 #[must_use]
-pub(crate) fn is_dir(path: &Path) -> bool {
+pub fn is_dir(path: &Path) -> bool {
     require_dir(path).is_ok()
 }
 
 /// Whether two paths lead to the same directory.
 #[must_use]
-pub(crate) fn is_same_dir(a: &Path, b: &Path) -> bool {
+pub fn is_same_dir(a: &Path, b: &Path) -> bool {
     let inode = |path| {
         let metadata = directory_handle::open_directory(path).and_then(|dir| dir.metadata());
         metadata
@@ -95,7 +95,7 @@ pub(crate) fn is_same_dir(a: &Path, b: &Path) -> bool {
 
 /// The path of the directory `dir`, absolute and without links.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
-pub(crate) fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
+pub fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
 ///
 /// # Errors
 /// When root meets another user's link, there are too many links, or a directory cannot be opened.
-pub(crate) fn follow(path: &Path) -> io::Result<PathBuf> {
+pub fn follow(path: &Path) -> io::Result<PathBuf> {
     const MAX_LINKS: u32 = 40;
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
@@ -138,7 +138,7 @@ fn is_descriptor(path: &Path) -> bool {
 /// # Errors
 /// As [`follow`], or when it cannot be read.
 #[allow(clippy::disallowed_methods)] // only the kernel can open a descriptor by name
-pub(crate) fn read_file_or_pipe(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+pub fn read_file_or_pipe(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = follow(path)?;
     if is_descriptor(&path) {
         return read(File::open(&path)?, max_bytes);
@@ -168,7 +168,7 @@ fn open_pipe(path: &Path) -> io::Result<File> {
 /// # Errors
 /// When it is something else, is missing, or cannot be read.
 #[allow(clippy::disallowed_methods)] // the links are followed on purpose
-pub(crate) fn read_regular_following_links(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+pub fn read_regular_following_links(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.canonicalize()?;
     let entry = DirectoryEntry::of(&path)?;
     if !entry.metadata()?.is_file() {
@@ -190,7 +190,7 @@ fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// As [`follow`], or when it can neither be opened nor made.
-pub(crate) fn open_text_log(path: &Path, mode: u32) -> io::Result<File> {
+pub fn open_text_log(path: &Path, mode: u32) -> io::Result<File> {
     let path = follow(path)?;
     let access = OFlag::O_WRONLY | OFlag::O_APPEND;
     match DirectoryEntry::of(&path)?.open_any(access) {
@@ -201,18 +201,18 @@ pub(crate) fn open_text_log(path: &Path, mode: u32) -> io::Result<File> {
 
 /// Whether `path` exists. A dangling link counts, too. False if the metadata cannot be read.
 #[must_use]
-pub(crate) fn exists(path: &Path) -> bool {
+pub fn exists(path: &Path) -> bool {
     metadata(path).is_ok()
 }
 
 /// Whether the directory `dir` has a state machine or a Raft log.
-pub(crate) fn has_node_data(dir: &Path) -> bool {
+pub fn has_node_data(dir: &Path) -> bool {
     let files = names::DataDir::new(dir).data_files();
     files.iter().any(|file| exists(file))
 }
 
 /// The names in the directory `dir`, in no order.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
+pub fn list(dir: &Path) -> io::Result<Vec<OsString>> {
     directory_handle::list(dir)
 }
 
@@ -220,7 +220,7 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
 ///
 /// # Errors
 /// When the metadata of either cannot be read. A missing `path` is not an error.
-pub(crate) fn is_name_of(path: &Path, file: &File) -> io::Result<bool> {
+pub fn is_name_of(path: &Path, file: &File) -> io::Result<bool> {
     let file = file.metadata()?;
     match metadata(path) {
         Ok(there) => Ok((there.dev(), there.ino()) == (file.dev(), file.ino())),

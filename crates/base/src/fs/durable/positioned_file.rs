@@ -8,27 +8,27 @@ use std::path::Path;
 use super::{Result, context, open_to_write};
 
 /// An open file whose errors name its path.
-pub(crate) struct PositionedFile<'a> {
+pub struct PositionedFile<'a> {
     file: File,
     path: &'a Path,
 }
 
 impl<'a> PositionedFile<'a> {
-    pub(crate) fn open(path: &'a Path) -> Result<Self> {
+    pub fn open(path: &'a Path) -> Result<Self> {
         let file = context(open_to_write(path), "open", path)?;
         Ok(Self { file, path })
     }
 
     /// Duplicates the file's descriptor.
-    pub(crate) fn handle(&self) -> Result<File> {
+    pub fn handle(&self) -> Result<File> {
         context(self.file.try_clone(), "open", self.path)
     }
 
-    pub(crate) fn read_at(&self, out: &mut [u8], offset: u64) -> Result<()> {
+    pub fn read_at(&self, out: &mut [u8], offset: u64) -> Result<()> {
         context(self.file.read_exact_at(out, offset), "read", self.path)
     }
 
-    pub(crate) fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         context(self.file.write_all_at(bytes, offset), "write to", self.path)
     }
 }

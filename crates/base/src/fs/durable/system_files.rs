@@ -22,13 +22,13 @@ const PRIVATE_DIR_MODE: u32 = 0o700;
 
 /// A user and a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileOwner {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+pub struct FileOwner {
+    pub uid: u32,
+    pub gid: u32,
 }
 
 impl FileOwner {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
+    pub fn of(metadata: &Metadata) -> Self {
         Self {
             uid: metadata.uid(),
             gid: metadata.gid(),
@@ -38,7 +38,7 @@ impl FileOwner {
     /// The owner that a file gets when this user takes the file over from `former`. The file keeps its
     /// group, because other programs may have their access through that group. Only root's group is
     /// replaced.
-    pub(crate) fn taking_from(self, former: Self) -> Self {
+    pub fn taking_from(self, former: Self) -> Self {
         let gid = if former.gid == 0 {
             self.gid
         } else {
@@ -50,12 +50,7 @@ impl FileOwner {
 
 /// Creates or atomically replaces the file `path`, and creates its directory if that is missing. Without an
 /// `owner`, a file that root writes belongs to the owner of the directory.
-pub(crate) fn write_file(
-    path: &Path,
-    bytes: &[u8],
-    mode: u32,
-    owner: Option<FileOwner>,
-) -> Result<()> {
+pub fn write_file(path: &Path, bytes: &[u8], mode: u32, owner: Option<FileOwner>) -> Result<()> {
     let dir_mode = if mode == FILE_MODE {
         PRIVATE_DIR_MODE
     } else {
@@ -83,7 +78,7 @@ pub(crate) fn write_file(
 
 /// Creates the directory `dir` if it is missing, and gives it to `owner`. Missing parents are created with
 /// a mode that lets every user traverse them.
-pub(crate) fn create_dir_for(dir: &Path, owner: FileOwner) -> Result<()> {
+pub fn create_dir_for(dir: &Path, owner: FileOwner) -> Result<()> {
     create_dir_with_mode(parent(dir), PUBLIC_DIR_MODE)?;
     create_dir(dir)?;
     set_dir_owner(dir, owner)
@@ -103,12 +98,12 @@ fn create_dir_with_mode(dir: &Path, mode: u32) -> Result<()> {
 }
 
 /// Gives a regular file to `owner`. Durable after the next [`set_dir_owner`] on its directory.
-pub(crate) fn set_file_owner(path: &Path, owner: FileOwner) -> Result<()> {
+pub fn set_file_owner(path: &Path, owner: FileOwner) -> Result<()> {
     set_owner(open_to_write(path), path, owner).map(drop)
 }
 
 /// Gives a directory to `owner`. The files in the directory keep their owners.
-pub(crate) fn set_dir_owner(dir: &Path, owner: FileOwner) -> Result<()> {
+pub fn set_dir_owner(dir: &Path, owner: FileOwner) -> Result<()> {
     let opened = set_owner(directory_handle::open_to_read(dir), dir, owner)?;
     fsync(&opened, dir)
 }
@@ -122,7 +117,7 @@ fn set_owner(opened: io::Result<File>, path: &Path, owner: FileOwner) -> Result<
 }
 
 /// Removes an empty directory.
-pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
+pub fn remove_dir(dir: &Path) -> Result<()> {
     crash_point("remove directory", dir);
     let name = dir.file_name().unwrap_or_default();
     let holder = directory_handle::open_to_read(parent(dir));
@@ -133,7 +128,7 @@ pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
 
 /// A crash point before the step `number` of a command that changes the machine. `kind` is `step` or
 /// `undo`. In a debug build, `ASPEN_TEST_FAIL_AT` makes the step fail instead.
-pub(crate) fn step_point(kind: &str, number: usize) -> io::Result<()> {
+pub fn step_point(kind: &str, number: usize) -> io::Result<()> {
     crash_point(kind, Path::new(&number.to_string()));
     if cfg!(debug_assertions)
         && std::env::var("ASPEN_TEST_FAIL_AT").is_ok_and(|at| at == format!("{kind} {number}"))

@@ -16,7 +16,7 @@ use crate::os::threads;
 
 /// Writes the finished parts of one growing file to the disk, until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct WriteBehind {
+pub struct WriteBehind {
     /// `None` if the thread could not be started. The kernel then writes the file when it sees fit.
     thread: Option<(SyncSender<u64>, JoinHandle<()>)>,
     /// The end of the last piece that was sent to the thread.
@@ -27,7 +27,7 @@ impl WriteBehind {
     /// Starts the thread for `file`, which is still empty. The first `cached_bytes` of the file may
     /// stay in the page cache.
     #[must_use]
-    pub(crate) fn new(file: File, cached_bytes: u64) -> Self {
+    pub fn new(file: File, cached_bytes: u64) -> Self {
         let (sender, ends) = sync_channel(1);
         let thread = threads::start("write-behind", move || {
             write_pieces(&file, cached_bytes, &ends)
@@ -39,7 +39,7 @@ impl WriteBehind {
     }
 
     /// Reports that the data before byte `end` is final, so that it may be written to the disk.
-    pub(crate) fn reach(&mut self, end: u64) {
+    pub fn reach(&mut self, end: u64) {
         if let Some((ends, _)) = &self.thread
             && end >= self.reached + COPY_CHUNK
         {

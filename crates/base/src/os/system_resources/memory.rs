@@ -18,7 +18,7 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Bytes of memory available to this process and the files that it reads, together: the machine's
 /// memory, or the limit of the process's control group or of an ancestor, whichever is lowest.
 #[must_use]
-pub(crate) fn total() -> u64 {
+pub fn total() -> u64 {
     #[cfg(debug_assertions)]
     if let Some(bytes) = std::env::var("ASPEN_TEST_MEMORY_BYTES")
         .ok()

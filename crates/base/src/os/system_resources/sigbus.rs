@@ -24,14 +24,14 @@ pub(super) fn handle_sigbus() {
 /// After SIGTERM, a thread waits at most ten seconds for space in a mapped file, and then ends the
 /// process. The caller must handle SIGTERM itself: after this call, the signal no longer ends the
 /// process by default.
-pub(crate) fn end_waits_on_sigterm() {
+pub fn end_waits_on_sigterm() {
     // If the registration fails, SIGKILL ends the wait.
     let _ = signal_hook::flag::register(SIGTERM, Arc::clone(&TERMINATED));
 }
 
 /// A status message, if a write to a mapped file is waiting for space.
 #[must_use]
-pub(crate) fn waiting_for_space() -> Option<String> {
+pub fn waiting_for_space() -> Option<String> {
     (WAITING.load(Ordering::Relaxed) > 0).then(|| {
         "the disk or its quota is full: a write to a mapped file waits for space; free some (df -h, \
          btrfs qgroup show)"

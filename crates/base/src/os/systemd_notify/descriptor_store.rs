@@ -12,13 +12,13 @@ use super::Notify;
 
 impl Notify {
     /// Whether `$FDSTORE` says that the service manager has a store for this process.
-    pub(crate) fn has_store(&self) -> bool {
+    pub fn has_store(&self) -> bool {
         self.0.is_some() && std::env::var("FDSTORE").is_ok_and(|most| most != "0")
     }
 
     /// Asks the service manager to keep `descriptor` for the next process, if it has a store.
     /// This is tried once, and does not wait.
-    pub(crate) fn store(&self, name: &str, descriptor: &OwnedFd) {
+    pub fn store(&self, name: &str, descriptor: &OwnedFd) {
         if !self.has_store() {
             return;
         }
@@ -48,7 +48,7 @@ impl Notify {
     }
 
     /// Takes a descriptor out of the store. A process gets one at most.
-    pub(crate) fn take_stored(&self, name: &str) -> Option<OwnedFd> {
+    pub fn take_stored(&self, name: &str) -> Option<OwnedFd> {
         static IS_TAKEN: AtomicBool = AtomicBool::new(false);
         let mut passed = sd_notify::listen_fds_with_names().ok()?;
         let (number, _) = passed.find(|(_, its_name)| its_name == name)?;

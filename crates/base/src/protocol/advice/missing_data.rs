@@ -4,7 +4,7 @@ use super::OTHERS_HAVE_ALL;
 
 /// What is missing, and what is left.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MissingData {
+pub enum MissingData {
     /// The Raft log of a legacy member is out of order. `applied` is the index in its state machine.
     LegacyLogOutOfOrder {
         id: u64,
@@ -39,7 +39,7 @@ pub(crate) enum MissingData {
 
 /// Which file keeps a Raft log and a state machine from fitting together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WrongFile {
+pub enum WrongFile {
     Unknown,
     MissingLog,
     OlderLog,
@@ -55,7 +55,7 @@ pub(crate) enum WrongFile {
 
 /// What the other members run, if there are any. A legacy cluster has no cluster file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Members {
+pub enum Members {
     Alone,
     Aspen,
     Legacy,
@@ -63,9 +63,9 @@ pub(crate) enum Members {
 
 /// The last resort: the command `restore` begins a new cluster with what `data` describes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NewCluster {
-    pub(crate) data: String,
-    pub(crate) restore: String,
+pub struct NewCluster {
+    pub data: String,
+    pub restore: String,
 }
 
 /// `replace` says how to replace a member.

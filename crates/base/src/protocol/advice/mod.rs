@@ -16,20 +16,20 @@ mod missing_data;
 
 use std::path::Path;
 
-pub(crate) use self::missing_data::{Members, MissingData, NewCluster, WrongFile};
+pub use self::missing_data::{Members, MissingData, NewCluster, WrongFile};
 use crate::fs::shell_quote;
 use crate::os::own_unit;
 
 /// The command line of `aspenctl repair` for a node, and what it can achieve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RepairCommand {
+pub enum RepairCommand {
     Lossless(String),
     /// The Raft log has lost entries and goes back to no known backup, so it needs `--salvage`.
     OnlySalvage(String),
 }
 
 impl RepairCommand {
-    pub(crate) fn new(command: String, has_source: bool) -> Self {
+    pub fn new(command: String, has_source: bool) -> Self {
         if has_source {
             Self::Lossless(command)
         } else {
@@ -40,7 +40,7 @@ impl RepairCommand {
 
 /// What the next step depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NodeState {
+pub enum NodeState {
     /// The data is intact, but a repair would have no source.
     NoRecentBackup,
     /// The node runs on a corrupt state machine, and no member has an intact one.
@@ -83,7 +83,7 @@ pub(crate) enum NodeState {
 }
 
 /// Where `aspen-node.service` has its copy of the cluster file.
-pub(crate) const MEMBER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
+pub const MEMBER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
 
 /// It is short, because a fenced node sends it to its peers, which cut off long texts.
 fn replace_member(has_systemd: bool) -> &'static str {
@@ -97,7 +97,7 @@ fn replace_member(has_systemd: bool) -> &'static str {
 }
 
 /// How to let `unit` use the data directory `dir`, which `ProtectHome=` hides.
-pub(crate) fn show_home(unit: &str, dir: &Path) -> String {
+pub fn show_home(unit: &str, dir: &Path) -> String {
     let quoted = dir.to_string_lossy().replace('\\', "\\\\");
     let quoted = quoted.replace('"', "\\\"").replace('%', "%%");
     format!(
@@ -108,14 +108,14 @@ pub(crate) fn show_home(unit: &str, dir: &Path) -> String {
 }
 
 /// Comes before a step on legacy data. Its unit may still have the legacy program, which can lose writes at a start.
-pub(crate) const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do not start the legacy program \
+pub const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do not start the legacy program \
     again: after the following step, run `aspenctl upgrade`, or start this release if you migrate manually";
 /// What a command says once it has done such a step.
-pub(crate) const AFTER_LEGACY_STEP: &str = "Do not start the legacy program. If you migrate manually, start \
+pub const AFTER_LEGACY_STEP: &str = "Do not start the legacy program. If you migrate manually, start \
     this release. Otherwise, run: aspenctl upgrade";
 
 /// Goes with the advice to add an empty node, which cannot know whether it was a member.
-pub(crate) const NEEDS_NEW_ID: &str =
+pub const NEEDS_NEW_ID: &str =
     "A member that has lost its data needs a new node.id to rejoin the same cluster";
 
 const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every acknowledged write";
@@ -125,7 +125,7 @@ const NO_REPAIR: &str =
 const SALVAGE: &str = "To list them, and serve the rest, run";
 
 /// What to do in `state`, in whole sentences without the last full stop.
-pub(crate) fn next_step(state: &NodeState) -> String {
+pub fn next_step(state: &NodeState) -> String {
     next_step_on(state, own_unit::has_systemd())
 }
 

@@ -11,12 +11,12 @@ use crate::model::rfc3339;
 use crate::protocol::advice::{NodeState, RepairCommand, next_step};
 
 /// How the message of an error begins if corruption is its cause. Other releases match these words.
-pub(crate) const CORRUPT: &str = "the state machine is damaged";
+pub const CORRUPT: &str = "the state machine is damaged";
 
 /// What a node does about its damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Repair {
+pub enum Repair {
     /// It fetches the data of an intact member, and serves no keys from its own copy.
     Repairing,
     /// It is alone, or all members are damaged. It serves what it can read.
@@ -27,24 +27,24 @@ pub(crate) enum Repair {
 
 /// The damage of a node's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Damage {
+pub struct Damage {
     /// What was found.
-    pub(crate) cause: String,
-    pub(crate) repair: Repair,
+    pub cause: String,
+    pub repair: Repair,
     /// Why the last attempt at a repair has failed.
     #[schema(required)]
-    pub(crate) obstacle: Option<String>,
+    pub obstacle: Option<String>,
     /// Whether an entry could not be applied. No later one is applied until the repair.
-    pub(crate) blocks_writes: bool,
+    pub blocks_writes: bool,
     /// Whether confirmed writes may be among those entries. The node then serves only stale reads.
     #[serde(default)]
-    pub(crate) lacks_writes: bool,
+    pub lacks_writes: bool,
     /// The command that rebuilds the state machine from the node's own Raft log.
     #[serde(default)]
-    pub(crate) repair_command: Option<String>,
+    pub repair_command: Option<String>,
     /// For the advice. A reader of the API copies it from [`Integrity`].
     #[serde(skip)]
-    pub(crate) log_meets_backup: Option<bool>,
+    pub log_meets_backup: Option<bool>,
 }
 
 impl Damage {
@@ -98,13 +98,13 @@ impl fmt::Display for Damage {
 
 /// Damage that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Repaired {
+pub struct Repaired {
     /// When it ended, in seconds since 1970.
-    pub(crate) ended_at: u64,
+    pub ended_at: u64,
     /// What was found.
-    pub(crate) cause: String,
+    pub cause: String,
     /// What has ended it.
-    pub(crate) how: String,
+    pub how: String,
 }
 
 impl fmt::Display for Repaired {
@@ -117,21 +117,21 @@ impl fmt::Display for Repaired {
 
 /// The damage that a node's data has ever had. It is kept across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct DamageHistory {
+pub struct DamageHistory {
     /// How often damage was found.
-    pub(crate) findings: u64,
+    pub findings: u64,
     /// How often it has ended.
-    pub(crate) repairs: u64,
+    pub repairs: u64,
     /// How often the disk has failed an access, and the next attempt has succeeded.
-    pub(crate) disk_errors: u64,
+    pub disk_errors: u64,
     /// Null before the first repair.
     #[schema(required)]
-    pub(crate) last_repair: Option<Repaired>,
+    pub last_repair: Option<Repaired>,
 }
 
 impl DamageHistory {
     /// The last repair, for as long as a line of status mentions it: a week.
-    pub(crate) fn recent_repair(&self) -> Option<&Repaired> {
+    pub fn recent_repair(&self) -> Option<&Repaired> {
         let since = OffsetDateTime::now_utc() - time::Duration::WEEK;
         let is_recent = |it: &&Repaired| it.ended_at.cast_signed() > since.unix_timestamp();
         self.last_repair.as_ref().filter(is_recent)
@@ -140,45 +140,45 @@ impl DamageHistory {
 
 /// A scrub that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Scrubbed {
+pub struct Scrubbed {
     /// When it ended, in seconds since 1970.
-    pub(crate) ended_at: u64,
+    pub ended_at: u64,
     /// How long it took.
-    pub(crate) milliseconds: u64,
+    pub milliseconds: u64,
     /// How many keys it checked; 0 if it found damage.
-    pub(crate) keys: u64,
+    pub keys: u64,
     /// Null if the state machine, and what a repair of it would need, are intact; else what is wrong.
     #[schema(required)]
-    pub(crate) damage: Option<String>,
+    pub damage: Option<String>,
 }
 
 /// The integrity of a node's state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Integrity {
+pub struct Integrity {
     /// Null if the node knows of no damage.
     #[schema(required)]
-    pub(crate) damage: Option<Damage>,
+    pub damage: Option<Damage>,
     /// Null before the first scrub.
     #[schema(required)]
-    pub(crate) last_scrub: Option<Scrubbed>,
+    pub last_scrub: Option<Scrubbed>,
     /// The progress of a running scrub, 0 to 100; else null.
     #[schema(required)]
-    pub(crate) scrub_percent: Option<u8>,
+    pub scrub_percent: Option<u8>,
     #[serde(default)]
-    pub(crate) history: DamageHistory,
+    pub history: DamageHistory,
     /// Whether the Raft log has all entries, or reaches back to the node's last backup. If so,
     /// `aspenctl repair` has a source.
     #[serde(default)]
-    pub(crate) log_meets_backup: Option<bool>,
+    pub log_meets_backup: Option<bool>,
     /// Whether each page of the SQLite database has a checksum. The node adds them as soon as it can. Null
     /// for another backend.
     #[serde(default)]
-    pub(crate) page_checksums: Option<bool>,
+    pub page_checksums: Option<bool>,
 }
 
 impl Integrity {
     /// What was found, and what to do about it.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let mut corruption = self.damage.clone()?;
         corruption.log_meets_backup = self.log_meets_backup;
         Some(corruption.to_string())

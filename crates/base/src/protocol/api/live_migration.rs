@@ -8,17 +8,17 @@ use utoipa::ToSchema;
 
 /// A migration that runs while the node serves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct LiveMigration {
+pub struct LiveMigration {
     /// `inspect`, `check`, `backup`, `copy`, `verify` or `catch-up`.
-    pub(crate) phase: Cow<'static, str>,
+    pub phase: Cow<'static, str>,
     /// 0 to 99.
-    pub(crate) percent: u8,
+    pub percent: u8,
     /// Estimated seconds until the switch to SQLite; null while there is no estimate.
     #[schema(required)]
-    pub(crate) seconds_left: Option<u64>,
+    pub seconds_left: Option<u64>,
     /// Null while it runs; else why it has failed. It then waits for `POST /admin/migration`.
     #[schema(required)]
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
 impl fmt::Display for LiveMigration {

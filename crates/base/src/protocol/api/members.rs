@@ -18,7 +18,7 @@ pub struct Members {
 
 impl Members {
     /// The ids of the voters.
-    pub(crate) fn voters(&self) -> BTreeSet<u64> {
+    pub fn voters(&self) -> BTreeSet<u64> {
         let voters = self.members.iter().filter(|member| member.voter);
         voters.map(|member| member.id).collect()
     }
@@ -26,20 +26,20 @@ impl Members {
 
 /// What a member reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Condition {
-    pub(crate) version: String,
+pub struct Condition {
+    pub version: String,
     /// The backend: `sqlite`, `redb` or `memory`.
-    pub(crate) backend: String,
+    pub backend: String,
     /// Index of the last applied entry.
     #[schema(required)]
-    pub(crate) last_applied: Option<u64>,
+    pub last_applied: Option<u64>,
     /// Free space on its disk; null if the file system does not report it.
     #[schema(required)]
-    pub(crate) disk_free_bytes: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
     /// Time of this member's latest verified and stored backup, in seconds since 1970; null if
     /// there is none.
     #[schema(required)]
-    pub(crate) last_backup: Option<u64>,
+    pub last_backup: Option<u64>,
 }
 
 /// A member of the cluster. Only the leader knows `lag`, `last_heard_ms` and `reachable`: `/status`
@@ -53,19 +53,19 @@ pub struct Member {
     /// Address for clients: from `cluster.initial_members` of this node, else as the member has
     /// told it. Null if it is not known, or only the member's own machine can reach it.
     #[schema(required)]
-    pub(crate) http: Option<String>,
+    pub http: Option<String>,
     /// Whether it votes; a learner does not.
-    pub(crate) voter: bool,
+    pub voter: bool,
     /// Replication lag: number of entries in the leader's Raft log that this member does not have
     /// yet.
     #[schema(required)]
     pub lag: Option<u64>,
     /// Milliseconds since the member last answered the leader; null if it never did.
     #[schema(required)]
-    pub(crate) last_heard_ms: Option<u64>,
+    pub last_heard_ms: Option<u64>,
     /// Whether the member has answered the leader within the last election timeout.
     #[schema(required)]
-    pub(crate) reachable: Option<bool>,
+    pub reachable: Option<bool>,
     /// The version of the peer protocol that this node and the member speak. Only in `/status`, and
     /// only while this node has a connection to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,27 +74,27 @@ pub struct Member {
     /// Each message continues "node ID". Only in `/status` and in the answer to `POST
     /// /admin/members`, and only if there is a difference.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) differences: Vec<String>,
+    pub differences: Vec<String>,
     /// Only in `/admin/members`, and only if the member answers.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) condition: Option<Condition>,
+    pub condition: Option<Condition>,
     /// Only in `/admin/members`, and only while the member migrates its data.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) migrating: Option<Migrating>,
+    pub migrating: Option<Migrating>,
 }
 
 /// The progress of a member's migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Migrating {
-    pub(crate) percent: u8,
+pub struct Migrating {
+    pub percent: u8,
     /// Estimated seconds until the end; null while there is no estimate.
     #[schema(required)]
-    pub(crate) seconds_left: Option<u64>,
+    pub seconds_left: Option<u64>,
 }
 
 impl Member {
     /// `voter` or `learner`, as in `membership` of the member's own `/status`.
-    pub(crate) fn membership(&self) -> &'static str {
+    pub fn membership(&self) -> &'static str {
         if self.voter { "voter" } else { "learner" }
     }
 }

@@ -9,9 +9,9 @@
 //! Invariant: `aspenctl` also reads the responses of nodes of the previous release. So a field that
 //! those nodes do not send is an `Option` or has a default.
 
-pub(crate) mod corruption;
+pub mod corruption;
 mod live_migration;
 mod members;
-pub(crate) mod requests;
-pub(crate) mod responses;
-pub(crate) mod watch;
+pub mod requests;
+pub mod responses;
+pub mod watch;

@@ -15,10 +15,10 @@ use crate::model::limits::{InvalidWrite, MAX_BATCH_KEYS};
 /// The new value of a key.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Set {
+pub struct Set {
     /// The new value, at most 8 MiB of UTF-8.
     #[schema(example = "hello")]
-    pub(crate) value: String,
+    pub value: String,
     /// The value that the key must have for the write to happen, at most 8 MiB. Null means the
     /// same as `absent`, but some clients leave nulls out. Without either field the write is unconditional.
     #[serde(
@@ -27,10 +27,10 @@ pub(crate) struct Set {
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(value_type = Option<String>)]
-    pub(crate) expect: Option<Option<String>>,
+    pub expect: Option<Option<String>>,
     /// True if the key must not exist. False is the same as leaving this field out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) absent: Option<bool>,
+    pub absent: Option<bool>,
     /// Seconds after which the key is removed, unless it is written again. Without it, the key stays.
     #[serde(
         default,
@@ -38,38 +38,38 @@ pub(crate) struct Set {
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(minimum = 1, maximum = 315_360_000)]
-    pub(crate) ttl: Option<u32>,
+    pub ttl: Option<u32>,
 }
 
 /// Keys to set and to delete at once.
 #[derive(Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 // Nodes read it as `CappedBatch`.
-pub(crate) struct Batch {
+pub struct Batch {
     /// Keys and their new values. Together with `delete` at most 1024 keys and 8 MiB.
     #[serde(default)]
     #[schema(max_items = 1024)]
-    pub(crate) set: Vec<Pair>,
+    pub set: Vec<Pair>,
     /// Keys to remove; those that do not exist are ignored.
     #[serde(default)]
     #[schema(max_items = 1024)]
-    pub(crate) delete: Vec<String>,
+    pub delete: Vec<String>,
     /// The batch is written only if all of these hold. At most 1024 keys and 8 MiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 1024)]
-    pub(crate) expect: Vec<Expectation>,
+    pub expect: Vec<Expectation>,
 }
 
 /// A [`Batch`] as a node parses it: a list that is too long is counted, but not kept.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename = "Batch")]
-pub(crate) struct CappedBatch {
+pub struct CappedBatch {
     #[serde(default)]
-    pub(crate) set: CappedList<Object<Pair>>,
+    pub set: CappedList<Object<Pair>>,
     #[serde(default)]
-    pub(crate) delete: CappedList<String>,
+    pub delete: CappedList<String>,
     #[serde(default, deserialize_with = "expect")]
-    pub(crate) expect: CappedList<Object<Expectation>>,
+    pub expect: CappedList<Object<Expectation>>,
 }
 
 /// The first items of a list, up to the limit of a batch. The others are only counted, to limit
@@ -77,16 +77,16 @@ pub(crate) struct CappedBatch {
 /// bytes in memory than in JSON.
 #[derive(Serialize)]
 #[serde(transparent)]
-pub(crate) struct CappedList<T> {
-    pub(crate) items: Vec<T>,
+pub struct CappedList<T> {
+    pub items: Vec<T>,
     #[serde(skip)]
-    pub(crate) excess: usize,
+    pub excess: usize,
 }
 
 /// A key and its new value.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Pair {
+pub struct Pair {
     /// Not empty, at most 4096 bytes of UTF-8, without U+0000.
     #[schema(
         min_length = 1,
@@ -94,10 +94,10 @@ pub(crate) struct Pair {
         pattern = "^[^\\u0000]+$",
         example = "greeting"
     )]
-    pub(crate) key: String,
+    pub key: String,
     /// At most 8 MiB of UTF-8.
     #[schema(example = "hello")]
-    pub(crate) value: String,
+    pub value: String,
     /// Seconds after which the key is removed, unless it is written again. Without it, the key stays.
     #[serde(
         default,
@@ -105,13 +105,13 @@ pub(crate) struct Pair {
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(minimum = 1, maximum = 315_360_000)]
-    pub(crate) ttl: Option<u32>,
+    pub ttl: Option<u32>,
 }
 
 /// What a key must hold for a batch to be written: give either `value` or `absent`.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Expectation {
+pub struct Expectation {
     /// Any key, whether the batch writes it or not.
     #[schema(
         min_length = 1,
@@ -119,7 +119,7 @@ pub(crate) struct Expectation {
         pattern = "^[^\\u0000]+$",
         example = "greeting"
     )]
-    pub(crate) key: String,
+    pub key: String,
     /// The value that the key must have. Null means the same as `absent`.
     #[serde(
         default,
@@ -127,20 +127,20 @@ pub(crate) struct Expectation {
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(value_type = Option<String>)]
-    pub(crate) value: Option<Option<String>>,
+    pub value: Option<Option<String>>,
     /// True if the key must not exist. False is the same as leaving this field out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) absent: Option<bool>,
+    pub absent: Option<bool>,
 }
 
 /// The node that is to become the leader.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Lead {
+pub struct Lead {
     /// A voter's id. Without it, the leader chooses among the other available voters the one with
     /// the most complete Raft log.
     #[serde(default)]
-    pub(crate) id: Option<u64>,
+    pub id: Option<u64>,
 }
 
 /// The node that is to become a member.
@@ -149,27 +149,27 @@ pub(crate) struct Lead {
 // The schema is not called `NewMember`: in a generated Go client, that is already the name of the
 // constructor of `Member`.
 #[schema(as = SetMember)]
-pub(crate) struct NewMember {
+pub struct NewMember {
     /// Its id, never used before by another node.
     #[schema(minimum = 1)]
-    pub(crate) id: u64,
+    pub id: u64,
     /// Address for other nodes: a host and a port.
     #[schema(example = "10.0.0.4:7000")]
-    pub(crate) peer: String,
+    pub peer: String,
     /// `learner`, or `voter` as soon as it has caught up.
-    pub(crate) role: Role,
+    pub role: Role,
 }
 
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
+pub enum Role {
     Learner,
     Voter,
 }
 
 /// Reads a body, which must be an object.
-pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
+pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(bytes).map(|Object(body)| body)
 }
 
@@ -231,7 +231,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for CappedList<T> {
 
 /// A struct that must be written as an object. By default, serde also accepts an array of its
 /// fields.
-pub(crate) struct Object<T>(pub(crate) T);
+pub struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

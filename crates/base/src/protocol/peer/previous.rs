@@ -10,7 +10,7 @@ const PREVIOUS: u32 = 5;
 
 impl PeerResponse {
     /// This response in a form that a peer with `protocol` can decode.
-    pub(crate) fn to_send_in(self, protocol: u32) -> Self {
+    pub fn to_send_in(self, protocol: u32) -> Self {
         match self {
             _ if protocol != PREVIOUS => self,
             Self::Written(results) => written(results, |result| match result {
@@ -25,7 +25,7 @@ impl PeerResponse {
     }
 
     /// What a peer with `protocol` means by this response.
-    pub(crate) fn received_in(self, protocol: u32) -> Self {
+    pub fn received_in(self, protocol: u32) -> Self {
         match self {
             _ if protocol != PREVIOUS => self,
             Self::Written(results) => written(results, |result| match result {

@@ -258,8 +258,8 @@ fn snapshot() -> SnapshotHead {
 /// The messages of the previous release's protocol, and those that this release adds. A change to one
 /// of these lines breaks every cluster during its upgrade.
 const KNOWN: [&str; 2] = [
-    include_str!("../../../tests/fixtures/messages/protocol-5.txt"),
-    include_str!("../../../tests/fixtures/messages/protocol-6.txt"),
+    include_str!("../../../../../tests/fixtures/messages/protocol-5.txt"),
+    include_str!("../../../../../tests/fixtures/messages/protocol-6.txt"),
 ];
 
 #[test]

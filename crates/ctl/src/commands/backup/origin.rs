@@ -3,14 +3,14 @@
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 
-use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
-use crate::ctl::commands::verify_backup::VerifiedBackup;
-use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
-use crate::telemetry::Chain;
+use crate::commands::verify_backup::VerifiedBackup;
+use crate::connection::client::Client;
+use crate::connection::discover_members::status_of;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
+use aspen_base::telemetry::Chain;
+use aspen_migration::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
 
 /// A backup counts as scheduled if it `is_rotated`, or lies among the nightly ones. A failure is only a
 /// warning, because the backup itself is good.

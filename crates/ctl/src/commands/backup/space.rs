@@ -7,12 +7,12 @@ use std::path::Path;
 
 use indicatif::DecimalBytes;
 
-use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::{gauges_of, status_of};
-use crate::ctl::error::CtlError;
-use crate::fs::reserve::volume;
-use crate::os::exit::Exit;
-use crate::store::disk_reserve::needed_for_backup;
+use crate::connection::client::Client;
+use crate::connection::discover_members::{gauges_of, status_of};
+use crate::error::CtlError;
+use aspen_base::fs::reserve::volume;
+use aspen_base::os::exit::Exit;
+use aspen_node::store::disk_reserve::needed_for_backup;
 
 /// A margin for what is written after the download, such as the record of its contents.
 const OVERHEAD_BYTES: u64 = 128 << 10;

@@ -3,19 +3,19 @@
 use std::path::Path;
 
 use super::decode::Decoded;
-use crate::ctl::commands::verify_backup;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::error::CtlError;
-use crate::ctl::{output, progress};
-use crate::datafile::reader::Source;
-use crate::input::excerpt::excerpt;
-use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::live;
-use crate::model::expiry::Expiries;
-use crate::model::limits;
-use crate::protocol::api::requests::Pair;
-use crate::protocol::api::responses::KeyPage;
-use crate::rows::sink::StopScan;
+use crate::commands::verify_backup;
+use crate::connection::client::{Client, HttpRequest};
+use crate::error::CtlError;
+use crate::{output, progress};
+use aspen_base::input::excerpt::excerpt;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::limits;
+use aspen_base::protocol::api::requests::Pair;
+use aspen_base::protocol::api::responses::KeyPage;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::live;
+use aspen_migration::rows::sink::StopScan;
 
 /// A backup that was verified, and has been open and locked since.
 pub(super) struct ImportedBackup {

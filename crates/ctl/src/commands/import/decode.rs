@@ -5,10 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::rows::{ImportFormat, ImportRow};
-use crate::ctl::error::CtlError;
-use crate::input::excerpt::excerpt;
-use crate::model::limits::{self, InvalidWrite};
-use crate::protocol::api::requests::Pair;
+use crate::error::CtlError;
+use aspen_base::input::excerpt::excerpt;
+use aspen_base::model::limits::{self, InvalidWrite};
+use aspen_base::protocol::api::requests::Pair;
 
 /// What becomes of the rows.
 pub(super) enum Decoded {

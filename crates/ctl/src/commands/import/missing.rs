@@ -5,11 +5,11 @@
 
 use serde_json::json;
 
-use crate::ctl::commands::keys::KEYS_PER_REQUEST;
-use crate::ctl::connection::client::{Client, HttpRequest, encoded};
-use crate::ctl::error::CtlError;
-use crate::protocol::api::requests::Pair;
-use crate::protocol::api::responses::{BatchDone, KeyPage};
+use crate::commands::keys::KEYS_PER_REQUEST;
+use crate::connection::client::{Client, HttpRequest, encoded};
+use crate::error::CtlError;
+use aspen_base::protocol::api::requests::Pair;
+use aspen_base::protocol::api::responses::{BatchDone, KeyPage};
 
 /// Calls `on_written` with the pairs of each confirmed write. The keys of `pairs` must ascend.
 pub(super) fn write(

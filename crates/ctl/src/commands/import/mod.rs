@@ -34,17 +34,17 @@ use self::rows::{ImportFormat, RowsError};
 use self::survey::RowSurvey;
 use self::writer::Tally;
 use super::verify_backup;
-use crate::ctl::connection::client::Client;
-use crate::ctl::error::CtlError;
-use crate::ctl::files::compressed;
-use crate::ctl::files::spool::{self, InputStream};
-use crate::ctl::{output, progress};
-use crate::fs::durable;
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
-use crate::protocol::api::requests::Pair;
-use crate::rows::kind::FileKind;
-use crate::sqlite::pair_spool::PairSpool;
+use crate::connection::client::Client;
+use crate::error::CtlError;
+use crate::files::compressed;
+use crate::files::spool::{self, InputStream};
+use crate::{output, progress};
+use aspen_base::fs::durable;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
+use aspen_base::protocol::api::requests::Pair;
+use aspen_migration::rows::kind::FileKind;
+use aspen_migration::sqlite::pair_spool::PairSpool;
 
 /// A pipe with less than this needs no temporary file.
 const BUFFER_BYTES: usize = 1 << 20;

@@ -10,11 +10,11 @@ use serde_json::Value;
 use serde_json::error::Category;
 
 use super::field::Field;
-use crate::ctl::commands::keys::parse_ttl;
-use crate::ctl::error::CtlError;
-use crate::input::encoding::as_utf8;
-use crate::input::excerpt::excerpt;
-use crate::model::limits::MAX_VALUE_BYTES;
+use crate::commands::keys::parse_ttl;
+use crate::error::CtlError;
+use aspen_base::input::encoding::as_utf8;
+use aspen_base::input::excerpt::excerpt;
+use aspen_base::model::limits::MAX_VALUE_BYTES;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
 const WITHOUT_KVS: &str = "etcd has counted or watched keys here, and not listed them; import the \

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::input::encoding::as_windows_saves;
+use aspen_base::input::encoding::as_windows_saves;
 
 /// The pairs as `key=value`, and all that is said about `file`.
 fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {

@@ -14,11 +14,11 @@ use std::mem::take;
 use parking_lot::Mutex;
 
 use super::missing;
-use crate::ctl::commands::keys::{KEYS_PER_REQUEST, require_ttls, write_batch};
-use crate::ctl::commands::pipeline::{self, Pipeline};
-use crate::ctl::connection::client::Client;
-use crate::ctl::error::CtlError;
-use crate::protocol::api::requests::Pair;
+use crate::commands::keys::{KEYS_PER_REQUEST, require_ttls, write_batch};
+use crate::commands::pipeline::{self, Pipeline};
+use crate::connection::client::Client;
+use crate::error::CtlError;
+use aspen_base::protocol::api::requests::Pair;
 
 /// The memory for pairs that wait to be sent.
 const WINDOW_BYTES: usize = 16 << 20;

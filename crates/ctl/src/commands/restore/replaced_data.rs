@@ -5,16 +5,16 @@ use std::path::Path;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::ctl::error::CtlError;
-use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::names::{DataDir, SET_ASIDE};
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::summary::stored_identity;
-use crate::model::rfc3339;
-use crate::raft::Predecessors;
-use crate::redb::tables::FileRole;
-use crate::rows::metadata::Metadata;
+use crate::error::CtlError;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{DataDir, SET_ASIDE};
+use aspen_base::model::rfc3339;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
+use aspen_migration::migration::detect::summary::stored_identity;
+use aspen_migration::redb::tables::FileRole;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_node::raft::Predecessors;
 
 /// The predecessors of a cluster that is restored from `backup` in the place of `dir`. Fails if nothing
 /// tells to which index that cluster can safely skip ahead.

@@ -9,25 +9,25 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 
 use super::http_of;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::ctl::ConnectionOptions;
-use crate::ctl::commands::compare_members::compare;
-use crate::ctl::connection::client::{Client, HttpRequest, STATUS, request_in_parallel};
-use crate::ctl::connection::discover_members::MemberReports;
-use crate::ctl::connection::endpoints::Endpoints;
-use crate::ctl::connection::explore::Responses;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::wait::{for_members, wait_for};
-use crate::protocol::api::requests::{NewMember, Role};
-use crate::protocol::api::responses::{Members, Status};
+use crate::ConnectionOptions;
+use crate::commands::compare_members::compare;
+use crate::connection::client::{Client, HttpRequest, STATUS, request_in_parallel};
+use crate::connection::discover_members::MemberReports;
+use crate::connection::endpoints::Endpoints;
+use crate::connection::explore::Responses;
+use crate::error::CtlError;
+use crate::host::wait::{for_members, wait_for};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
+use aspen_base::protocol::api::requests::{NewMember, Role};
+use aspen_base::protocol::api::responses::{Members, Status};
 
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 /// Some members of a cluster file.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct ClusterAccess {
+pub(in crate::host) struct ClusterAccess {
     file: Box<ClusterFile>,
     /// Of their APIs.
     addresses: Vec<String>,
@@ -235,7 +235,7 @@ impl ClusterAccess {
 }
 
 /// A closed peer port is the usual reason while all members run, so the text names those ports.
-pub(in crate::ctl::host) fn no_leader_reason(status: &Status) -> String {
+pub(in crate::host) fn no_leader_reason(status: &Status) -> String {
     let id = status.node_id;
     let others = status.members.iter().filter(|member| member.id != id);
     let peers = Vec::from_iter(others.map(|member| member.address.as_str())).join(", ");

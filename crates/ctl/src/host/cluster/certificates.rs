@@ -23,9 +23,9 @@ use x509_cert::ext::pkix::name::GeneralName;
 
 use super::history::{Subject, fingerprint};
 use super::{host_addresses, resolve};
-use crate::config::cluster_file::ApiAuthority;
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use aspen_base::config::cluster_file::ApiAuthority;
 
 /// Every application would need the new one, so it outlasts the cluster.
 const CA_LIFETIME: Duration = Duration::days(100 * 365);
@@ -41,7 +41,7 @@ const CA_NAME: &str = "Aspen CA";
 const SERIAL_PART_BYTES: usize = 8;
 
 /// A certificate that `aspenctl` has made.
-pub(in crate::ctl::host) struct GeneratedCertificate {
+pub(in crate::host) struct GeneratedCertificate {
     pub(crate) names: BTreeSet<String>,
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
@@ -80,23 +80,24 @@ impl GeneratedCertificate {
 }
 
 /// What a certificate's file holds.
-pub(in crate::ctl::host) enum FoundCertificate {
+pub(in crate::host) enum FoundCertificate {
     /// Also if the file holds no certificate.
     Missing,
     Generated(GeneratedCertificate),
     OfOperator,
 }
 
-pub(in crate::ctl::host) fn examine(path: &Path) -> FoundCertificate {
+pub(in crate::host) fn examine(path: &Path) -> FoundCertificate {
     let text = read_text(path).unwrap_or_default();
-    let Ok(der) = CertificateDer::from_pem_slice(&crate::input::encoding::pem(text.as_bytes()))
+    let Ok(der) =
+        CertificateDer::from_pem_slice(&aspen_base::input::encoding::pem(text.as_bytes()))
     else {
         return FoundCertificate::Missing;
     };
     examine_der(&der)
 }
 
-pub(in crate::ctl::host) fn examine_der(der: &[u8]) -> FoundCertificate {
+pub(in crate::host) fn examine_der(der: &[u8]) -> FoundCertificate {
     let Ok(parsed) = Certificate::from_der(der) else {
         return FoundCertificate::OfOperator;
     };
@@ -136,7 +137,7 @@ pub(in crate::ctl::host) fn examine_der(der: &[u8]) -> FoundCertificate {
 }
 
 /// The generated certificate in `path`, unless it is due, is from another CA, or lacks its key.
-pub(in crate::ctl::host) fn usable(
+pub(in crate::host) fn usable(
     (path, key_file): &(PathBuf, PathBuf),
     ca: &ApiAuthority,
 ) -> Option<GeneratedCertificate> {
@@ -149,10 +150,7 @@ pub(in crate::ctl::host) fn usable(
     is_usable.then_some(present)
 }
 
-pub(in crate::ctl::host) fn require_valid(
-    ca: &ApiAuthority,
-    now: SystemTime,
-) -> Result<(), Refusal> {
+pub(in crate::host) fn require_valid(ca: &ApiAuthority, now: SystemTime) -> Result<(), Refusal> {
     let parsed = Certificate::from_der(&ca.certificate).map_err(|_| Refusal::ForeignAuthority)?;
     let validity = parsed.tbs_certificate().validity();
     let [from, until] = [validity.not_before, validity.not_after].map(|it| it.to_system_time());
@@ -166,7 +164,7 @@ pub(in crate::ctl::host) fn require_valid(
 }
 
 /// The names by which clients may reach this machine, which the cluster knows as `hosts`.
-pub(in crate::ctl::host) fn names_for<'a>(
+pub(in crate::host) fn names_for<'a>(
     hosts: impl IntoIterator<Item = &'a str>,
     extra_names: &[String],
 ) -> BTreeSet<String> {
@@ -187,12 +185,12 @@ pub(in crate::ctl::host) fn names_for<'a>(
 }
 
 /// A member's certificate with its CA, and its private key, as PEM.
-pub(in crate::ctl::host) struct IssuedCertificate {
-    pub(in crate::ctl::host) chain: String,
-    pub(in crate::ctl::host) key: String,
+pub(in crate::host) struct IssuedCertificate {
+    pub(in crate::host) chain: String,
+    pub(in crate::host) key: String,
 }
 
-pub(in crate::ctl::host) fn new_authority() -> Result<ApiAuthority, rcgen::Error> {
+pub(in crate::host) fn new_authority() -> Result<ApiAuthority, rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = authority_params(&key).self_signed(&key)?;
     Ok(ApiAuthority {
@@ -209,7 +207,7 @@ fn authority_name(key: &KeyPair) -> String {
 }
 
 /// Whether [`issue`] gives a certificate the name of this CA as its issuer.
-pub(in crate::ctl::host) fn is_generated(ca: &ApiAuthority) -> bool {
+pub(in crate::host) fn is_generated(ca: &ApiAuthority) -> bool {
     match (key_of(ca), Certificate::from_der(&ca.certificate)) {
         (Ok(key), Ok(parsed)) => {
             parsed.tbs_certificate().subject().to_string() == format!("CN={}", authority_name(&key))
@@ -236,7 +234,7 @@ fn valid_for(lifetime: Duration, name: &str) -> CertificateParams {
 }
 
 /// The key of the CA. Fails if it is corrupt, or belongs to another certificate.
-pub(in crate::ctl::host) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcgen::Error> {
+pub(in crate::host) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcgen::Error> {
     let der = PrivatePkcs8KeyDer::from(ca.key.as_slice());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)?;
     let public = key.public_key_raw();
@@ -256,7 +254,7 @@ pub(in crate::ctl::host) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcgen::
 
 /// `names` are host names and IP addresses. The key in `key_file` stays if it is one of ours, so that a
 /// renewal replaces a single file, which cannot fail halfway.
-pub(in crate::ctl::host) fn issue(
+pub(in crate::host) fn issue(
     ca: &ApiAuthority,
     names: BTreeSet<String>,
     extra_names: &[String],
@@ -290,11 +288,11 @@ fn read_key(path: &Path) -> Option<KeyPair> {
     KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).ok()
 }
 
-pub(in crate::ctl::host) fn authority_pem(ca: &ApiAuthority) -> String {
+pub(in crate::host) fn authority_pem(ca: &ApiAuthority) -> String {
     pem("CERTIFICATE", &ca.certificate)
 }
 
-pub(in crate::ctl::host) fn pem(label: &str, der: &[u8]) -> String {
+pub(in crate::host) fn pem(label: &str, der: &[u8]) -> String {
     // 48 bytes are the 64 characters of a line.
     let lines: Vec<_> = der.chunks(48).map(|bytes| BASE64.encode(bytes)).collect();
     format!(

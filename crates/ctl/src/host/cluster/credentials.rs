@@ -8,24 +8,24 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use super::history::Subject;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::launch::Launch;
-use crate::config::settings::Settings;
-use crate::config::values::{Protection, Secret};
-use crate::ctl::connection::client::{Client, STATUS};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::MAX_TEXT_BYTES;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::PackagedService;
-use crate::fs::durable;
-use crate::input::secret;
-use crate::raft::PeerTls;
+use crate::connection::client::{Client, STATUS};
+use crate::error::CtlError;
+use crate::host::MAX_TEXT_BYTES;
+use crate::host::refusal::Refusal;
+use crate::host::service::PackagedService;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::{Protection, Secret};
+use aspen_base::fs::durable;
+use aspen_base::input::secret;
+use aspen_node::raft::PeerTls;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What can be rotated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub(in crate::ctl::host) enum Credential {
+pub(in crate::host) enum Credential {
     /// http.token, which applications use
     Token,
     /// http.admin_token
@@ -36,7 +36,7 @@ pub(in crate::ctl::host) enum Credential {
 
 /// The values of a credential. A node accepts both, and presents the current secret to its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::ctl::host) struct CredentialPair {
+pub(in crate::host) struct CredentialPair {
     pub(crate) current: Secret,
     pub(crate) second: Option<Secret>,
 }
@@ -163,18 +163,18 @@ impl Credential {
 }
 
 /// The credential `key` in `/etc/credstore`, as the node would read it.
-pub(in crate::ctl::host) fn stored(service: &PackagedService, key: &str) -> Option<Secret> {
+pub(in crate::host) fn stored(service: &PackagedService, key: &str) -> Option<Secret> {
     let bytes =
         durable::read_regular_following_links(&service.credential(key), MAX_TEXT_BYTES).ok()?;
     Some(Secret::new(&secret::read(bytes.as_slice()).ok()?))
 }
 
-pub(in crate::ctl::host) fn variable_of(key: &str) -> String {
+pub(in crate::host) fn variable_of(key: &str) -> String {
     format!("ASPEN_{}", key.replace('.', "__").to_ascii_uppercase())
 }
 
 /// The secrets of `file`, by the keys of their settings.
-pub(in crate::ctl::host) fn by_key(file: &ClusterFile) -> BTreeMap<&'static str, Secret> {
+pub(in crate::host) fn by_key(file: &ClusterFile) -> BTreeMap<&'static str, Secret> {
     let mut secrets = BTreeMap::new();
     for credential in Credential::ALL {
         if let Some(pair) = credential.of_file(file) {
@@ -186,7 +186,7 @@ pub(in crate::ctl::host) fn by_key(file: &ClusterFile) -> BTreeMap<&'static str,
 }
 
 /// Whether the only endpoint of `client` takes its token.
-pub(in crate::ctl::host) fn accepts_token(client: &Client) -> Result<bool, CtlError> {
+pub(in crate::host) fn accepts_token(client: &Client) -> Result<bool, CtlError> {
     match client.request_with_short_timeout::<serde::de::IgnoredAny>(&client.endpoints()[0], STATUS)
     {
         Ok(_) => Ok(true),
@@ -196,7 +196,7 @@ pub(in crate::ctl::host) fn accepts_token(client: &Client) -> Result<bool, CtlEr
 }
 
 /// Whether node `id` at `peer` would talk to a member that has these `secrets`.
-pub(in crate::ctl::host) fn accepts_secret(
+pub(in crate::host) fn accepts_secret(
     peer: &str,
     id: u64,
     secrets: CredentialPair,
@@ -226,7 +226,7 @@ pub(in crate::ctl::host) fn accepts_secret(
 }
 
 /// Connects to a port of a member.
-pub(in crate::ctl::host) fn connect(peer: &str) -> io::Result<TcpStream> {
+pub(in crate::host) fn connect(peer: &str) -> io::Result<TcpStream> {
     let mut connected = Err(io::ErrorKind::NotFound.into());
     for address in peer.to_socket_addrs()? {
         connected =

@@ -12,21 +12,21 @@ use serde_json::json;
 use super::credentials::{self, Credential, CredentialPair};
 use super::survey::line_of;
 use super::{certificates, history, port_of};
-use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::config::{DEFAULT_FILE, LoadedConfig};
-use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::MemberReports;
-use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{PackagedService, environment};
-use crate::ctl::output;
-use crate::fs::names::with_suffix;
-use crate::fs::{durable, shell_quote};
-use crate::input::path::visible_path;
-use crate::input::{address, standard_stream, words};
+use crate::connection::client::Client;
+use crate::connection::discover_members::MemberReports;
+use crate::error::CtlError;
+use crate::files::output_file;
+use crate::host::refusal::Refusal;
+use crate::host::service::{PackagedService, environment};
+use crate::output;
+use aspen_base::config::cluster_file::{ClusterFile, MemberLine};
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
+use aspen_base::config::{DEFAULT_FILE, LoadedConfig};
+use aspen_base::fs::names::with_suffix;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::input::path::visible_path;
+use aspen_base::input::{address, standard_stream, words};
 
 const PEER_PORT: u16 = 7000;
 /// A file of the most members is far shorter. A device or a database that is named by mistake is not.
@@ -89,7 +89,7 @@ fn parse_member(text: &str) -> Result<NamedMember, String> {
 }
 
 /// Reads the cluster file `path`; `-` is standard input.
-pub(in crate::ctl::host) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
+pub(in crate::host) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
     let bytes = durable::read_file_or_pipe(standard_stream::or_standard_input(path), MAX_BYTES);
     let bytes = bytes.map_err(CtlError::file("read", path))?;
     let invalid = |reason| Refusal::ClusterFile {
@@ -110,7 +110,7 @@ pub(in crate::ctl::host) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
 
 /// Like [`read`], for a file that members are to get. No client would accept their certificates while the
 /// CA is not valid.
-pub(in crate::ctl::host) fn read_to_apply(path: &Path) -> Result<ClusterFile, CtlError> {
+pub(in crate::host) fn read_to_apply(path: &Path) -> Result<ClusterFile, CtlError> {
     let file = read(path)?;
     if let Some(ca) = &file.ca {
         certificates::require_valid(ca, SystemTime::now())?;
@@ -119,12 +119,12 @@ pub(in crate::ctl::host) fn read_to_apply(path: &Path) -> Result<ClusterFile, Ct
 }
 
 /// A member's copy of its cluster file, if it has one. Its values may be out of date.
-pub(in crate::ctl::host) fn copy_of(service: &PackagedService) -> Option<ClusterFile> {
+pub(in crate::host) fn copy_of(service: &PackagedService) -> Option<ClusterFile> {
     read(&service.cluster_file()).ok()
 }
 
 /// Gives `file` the tokens, the secret and the CA that `service` has stored.
-pub(in crate::ctl::host) fn take_credentials_of(service: &PackagedService, file: &mut ClusterFile) {
+pub(in crate::host) fn take_credentials_of(service: &PackagedService, file: &mut ClusterFile) {
     if let Some(copy) = copy_of(service) {
         let members = std::mem::take(&mut file.members);
         *file = ClusterFile { members, ..copy };
@@ -138,7 +138,7 @@ pub(in crate::ctl::host) fn take_credentials_of(service: &PackagedService, file:
 }
 
 /// The fingerprints of all values that a member has had before its present ones.
-pub(in crate::ctl::host) fn history_of(
+pub(in crate::host) fn history_of(
     service: &PackagedService,
     settings: &Settings,
 ) -> BTreeSet<String> {
@@ -259,7 +259,7 @@ fn new(options: &ClusterFileOptions) -> Result<ClusterFile, CtlError> {
     Ok(file)
 }
 
-pub(in crate::ctl::host) fn random_secret() -> Secret {
+pub(in crate::host) fn random_secret() -> Secret {
     let bytes: [u8; 24] = rand::random();
     Secret::new(&hex::encode(bytes))
 }
@@ -277,7 +277,7 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
 }
 
 /// The file of the cluster as it is now. The member's copy gives only what no node knows.
-pub(in crate::ctl::host) fn of_member(
+pub(in crate::host) fn of_member(
     service: &PackagedService,
     settings: &Settings,
 ) -> Result<ClusterFile, CtlError> {

@@ -23,17 +23,17 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::digest::{SHA256, digest};
 
 use super::http_of;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::ctl::host::refusal::Refusal;
+use crate::host::refusal::Refusal;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
 
 /// Enough that two values never have the same fingerprint by chance.
 const FINGERPRINT_BYTES: usize = 8;
 
 /// What a cluster file has a value for. The text of each is part of the stored fingerprints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::ctl::host) enum Subject {
+pub(in crate::host) enum Subject {
     Secret,
     AdminToken,
     Token,
@@ -70,9 +70,9 @@ impl Subject {
     }
 }
 
-pub(in crate::ctl::host) type Values = BTreeMap<Subject, String>;
+pub(in crate::host) type Values = BTreeMap<Subject, String>;
 
-pub(in crate::ctl::host) fn values_of(file: &ClusterFile) -> Values {
+pub(in crate::host) fn values_of(file: &ClusterFile) -> Values {
     let mut values = credential_values(
         Some(&file.secret),
         file.admin_token.as_ref(),
@@ -87,10 +87,7 @@ pub(in crate::ctl::host) fn values_of(file: &ClusterFile) -> Values {
 }
 
 /// The values of a member that has these `settings`, and this `copy` of its cluster file.
-pub(in crate::ctl::host) fn values_in_force(
-    settings: &Settings,
-    copy: Option<&ClusterFile>,
-) -> Values {
+pub(in crate::host) fn values_in_force(settings: &Settings, copy: Option<&ClusterFile>) -> Values {
     let http = &settings.http;
     let mut values = credential_values(
         settings.cluster.secret.as_ref(),
@@ -134,12 +131,12 @@ fn certificate_values(file: &ClusterFile) -> Values {
     values
 }
 
-pub(in crate::ctl::host) fn fingerprint(subject: Subject, value: &str) -> String {
+pub(in crate::host) fn fingerprint(subject: Subject, value: &str) -> String {
     let hash = digest(&SHA256, format!("{subject}={value}").as_bytes());
     hex::encode(&hash.as_ref()[..FINGERPRINT_BYTES])
 }
 
-pub(in crate::ctl::host) fn fingerprints(values: &Values) -> BTreeSet<String> {
+pub(in crate::host) fn fingerprints(values: &Values) -> BTreeSet<String> {
     values
         .iter()
         .map(|(subject, value)| fingerprint(*subject, value))
@@ -147,12 +144,12 @@ pub(in crate::ctl::host) fn fingerprints(values: &Values) -> BTreeSet<String> {
 }
 
 /// Adds the present values of `file` to its history.
-pub(in crate::ctl::host) fn record(file: &mut ClusterFile) {
+pub(in crate::host) fn record(file: &mut ClusterFile) {
     file.history.extend(fingerprints(&values_of(file)));
 }
 
 /// Makes `file` an export, in which the operator may go back to an earlier name or address.
-pub(in crate::ctl::host) fn mark_as_current(file: &mut ClusterFile) {
+pub(in crate::host) fn mark_as_current(file: &mut ClusterFile) {
     let mut values = values_of(file);
     values.retain(|subject, _| !subject.is_credential());
     file.history_head = fingerprints(&values);
@@ -166,7 +163,7 @@ fn fingerprint_of_edit(file: &ClusterFile, subject: Subject, value: &str) -> Str
 
 /// What a member has, and has had.
 #[derive(Clone, Debug, Default)]
-pub(in crate::ctl::host) struct MemberHistory {
+pub(in crate::host) struct MemberHistory {
     pub(crate) in_force: Values,
     pub(crate) fingerprints: BTreeSet<String>,
     /// Whether it is a founder. It then knows each earlier cluster file, and each earlier address. It may
@@ -176,7 +173,7 @@ pub(in crate::ctl::host) struct MemberHistory {
 
 /// A value that the operator has changed in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::ctl::host) struct Change {
+pub(in crate::host) struct Change {
     pub(crate) subject: Subject,
     pub(crate) from: Option<String>,
     pub(crate) to: Option<String>,

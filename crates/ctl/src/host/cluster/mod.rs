@@ -8,15 +8,15 @@
 pub(super) mod access;
 pub(super) mod certificates;
 pub(super) mod credentials;
-pub(in crate::ctl) mod file;
+pub(crate) mod file;
 pub(super) mod history;
-pub(in crate::ctl) mod remote;
+pub(crate) mod remote;
 pub(super) mod survey;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
-use crate::config::cluster_file::ClusterFile;
-pub(super) use crate::net::local_peer::is_local;
+use aspen_base::config::cluster_file::ClusterFile;
+pub(super) use aspen_base::net::local_peer::is_local;
 
 const HTTP_PORT: u16 = 8080;
 

@@ -15,22 +15,22 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::host_of;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::values::Secret;
-use crate::ctl::connection::client::request_in_parallel;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::output::{self, PROGRESS_MARK, REPORT_MARK};
-use crate::fs::shell_quote;
-use crate::os::exit::Exit;
-use crate::os::threads;
+use crate::connection::client::request_in_parallel;
+use crate::error::CtlError;
+use crate::host::refusal::Refusal;
+use crate::output::{self, PROGRESS_MARK, REPORT_MARK};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::values::Secret;
+use aspen_base::fs::shell_quote;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::threads;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How many lines of a command that gave no report are shown.
 const LAST_LINES: usize = 5;
 
 /// Parses the value of `--via`.
-pub(in crate::ctl::host) fn parse_template(text: &str) -> Result<String, String> {
+pub(in crate::host) fn parse_template(text: &str) -> Result<String, String> {
     if !text.contains("{host}") {
         return Err("expected a command with {host} in it, such as 'ssh {host}'".to_owned());
     }
@@ -38,7 +38,7 @@ pub(in crate::ctl::host) fn parse_template(text: &str) -> Result<String, String>
 }
 
 /// The first thing that a command with `--report` does.
-pub(in crate::ctl) fn begin_as_member() -> Result<(), CtlError> {
+pub(crate) fn begin_as_member() -> Result<(), CtlError> {
     output::begin_report();
     // A terminal would echo the secrets, and never pass on the end of the input.
     if io::stdin().is_terminal() {
@@ -50,7 +50,7 @@ pub(in crate::ctl) fn begin_as_member() -> Result<(), CtlError> {
 
 /// What a member's command has found or done. `F` has the facts on which the next step depends.
 #[derive(Clone, Debug, Deserialize)]
-pub(in crate::ctl::host) struct MemberReport<F> {
+pub(in crate::host) struct MemberReport<F> {
     pub(crate) message: String,
     pub(crate) lines: Vec<String>,
     pub(crate) steps: Vec<String>,
@@ -71,7 +71,7 @@ struct FailureReport {
 }
 
 /// By the id of the member's line.
-pub(in crate::ctl::host) type MemberReports<F> = BTreeMap<u64, MemberReport<F>>;
+pub(in crate::host) type MemberReports<F> = BTreeMap<u64, MemberReport<F>>;
 
 /// Why a member's command has failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ struct MemberFailure {
 
 /// The machines of some members.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct RemoteHosts {
+pub(in crate::host) struct RemoteHosts {
     pub(crate) template: String,
     pub(crate) hosts: BTreeMap<u64, String>,
     /// What each command gets on standard input.
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn the_thread_that_starts_a_command_passes_no_blocked_signal_on() {
         use nix::sys::signal::{SigSet, Signal};
-        let remotes = crate::ctl::host::samples::remotes();
+        let remotes = crate::host::samples::remotes();
         let masks = request_in_parallel(&[1], |&id| {
             remotes.run_one(id, "").unwrap();
             Ok(SigSet::thread_get_mask().unwrap())

@@ -11,15 +11,15 @@ use std::net::SocketAddr;
 
 use super::access::ClusterAccess;
 use super::{HTTP_PORT, http_of, is_same_place, port_of, with_port};
-use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::known_members::KnownMembers;
-use crate::ctl::connection::explore::{Clusters, Responses, explore, statuses};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::refusal::Refusal;
-use crate::protocol::api::responses::{Member, Status};
+use crate::connection::explore::{Clusters, Responses, explore, statuses};
+use crate::error::CtlError;
+use crate::host::refusal::Refusal;
+use aspen_base::config::cluster_file::{ClusterFile, MemberLine};
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::protocol::api::responses::{Member, Status};
 
 /// The nodes, by the addresses of their APIs.
-pub(in crate::ctl::host) trait Nodes {
+pub(in crate::host) trait Nodes {
     fn statuses_at(&self, addresses: &[String]) -> Responses;
     /// The members of their cluster as its leader knows them, spelt as in `file`.
     fn members_at(&self, addresses: &[String], file: &ClusterFile) -> Option<Vec<Member>>;
@@ -41,7 +41,7 @@ impl Nodes for ClusterAccess {
 
 /// What answers.
 #[derive(Default)]
-pub(in crate::ctl::host) struct ClusterSurvey {
+pub(in crate::host) struct ClusterSurvey {
     pub(crate) responses: Responses,
     pub(crate) cluster: Option<RunningCluster>,
     /// How the lines were corrected.
@@ -50,7 +50,7 @@ pub(in crate::ctl::host) struct ClusterSurvey {
 
 /// The intended cluster, or the only one that answers.
 #[derive(Clone, Debug, Default)]
-pub(in crate::ctl::host) struct RunningCluster {
+pub(in crate::host) struct RunningCluster {
     pub(crate) id: String,
     /// The lines of the file whose nodes are its members, and answer.
     pub(crate) lines: BTreeSet<u64>,
@@ -71,7 +71,7 @@ pub(in crate::ctl::host) struct RunningCluster {
 
 /// The differences between the lines of a file and the members.
 #[derive(Clone, Debug, Default)]
-pub(in crate::ctl::host) struct Corrections {
+pub(in crate::host) struct Corrections {
     /// The lines of removed members, by id, with their peer addresses.
     pub(crate) removed: BTreeMap<u64, String>,
     /// The members that had no line.
@@ -360,14 +360,14 @@ impl ClusterSurvey {
     }
 }
 
-pub(in crate::ctl::host) fn line_of(member: &Member) -> MemberLine {
+pub(in crate::host) fn line_of(member: &Member) -> MemberLine {
     MemberLine {
         peer: member.address.clone(),
         http: member.http.clone(),
     }
 }
 
-pub(in crate::ctl::host) fn api_of(line: &MemberLine) -> String {
+pub(in crate::host) fn api_of(line: &MemberLine) -> String {
     line.http
         .clone()
         .unwrap_or_else(|| with_port(&line.peer, HTTP_PORT))
@@ -394,8 +394,8 @@ fn use_spelling_of_file(member: &mut Member, file: &ClusterFile) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::host::samples;
-    use crate::protocol::api::responses::Recovery;
+    use crate::host::samples;
+    use aspen_base::protocol::api::responses::Recovery;
 
     #[test]
     fn only_the_latest_restore_of_a_member_chooses_between_clusters() {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use crate::fs::durable;
-use crate::fs::names::{parent, with_suffix};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{parent, with_suffix};
 
 /// The names in some directories.
 #[derive(Clone, Debug, Default)]
-pub(in crate::ctl::host) struct FileListing {
+pub(in crate::host) struct FileListing {
     dirs: BTreeSet<PathBuf>,
     paths: BTreeSet<PathBuf>,
 }

@@ -4,19 +4,18 @@
 use std::path::Path;
 
 use super::wrapper::is_shell_script;
-use crate::ctl::host::read_text;
-use crate::ctl::host::systemd::unit_file::UnitSettings;
+use crate::host::read_text;
+use crate::host::systemd::unit_file::UnitSettings;
 
 const MOUNT_PROGRAMS: &str =
     "mount umount unmount fusermount fusermount3 systemd-mount systemd-umount cryptsetup";
 /// The hooks that a start waits for.
-pub(in crate::ctl::host) const AT_START: [&str; 3] =
-    ["ExecCondition", "ExecStartPre", "ExecStartPost"];
+pub(in crate::host) const AT_START: [&str; 3] = ["ExecCondition", "ExecStartPre", "ExecStartPost"];
 /// A hook may call a script that calls another.
 const SCRIPT_DEPTH: usize = 2;
 
 /// The words of the commands whose settings have this `beginning`, such as `ExecStop`.
-pub(in crate::ctl::host) fn words(settings: &UnitSettings, beginning: &str) -> Vec<String> {
+pub(in crate::host) fn words(settings: &UnitSettings, beginning: &str) -> Vec<String> {
     words_in(&settings.values(beginning).join("\n"), SCRIPT_DEPTH)
 }
 
@@ -39,7 +38,7 @@ fn words_in(text: &str, depth: usize) -> Vec<String> {
 }
 
 /// Whether those commands seem to mount or unmount a file system.
-pub(in crate::ctl::host) fn change_mounts(settings: &UnitSettings, beginning: &str) -> bool {
+pub(in crate::host) fn change_mounts(settings: &UnitSettings, beginning: &str) -> bool {
     let is_mounting = |word: &String| {
         word.ends_with(".mount") || MOUNT_PROGRAMS.split(' ').any(|name| name == word)
     };
@@ -47,7 +46,7 @@ pub(in crate::ctl::host) fn change_mounts(settings: &UnitSettings, beginning: &s
 }
 
 /// A condition or a hook that seems to fail without one of these `files`.
-pub(in crate::ctl::host) fn needing<'a>(
+pub(in crate::host) fn needing<'a>(
     settings: &'a UnitSettings,
     files: [&str; 2],
 ) -> Option<&'a str> {
@@ -59,7 +58,7 @@ pub(in crate::ctl::host) fn needing<'a>(
 }
 
 /// Whether `file` may be missing while the unit is stopped, and yet be there for its program.
-pub(in crate::ctl::host) fn is_made_at_start(file: &Path, settings: &UnitSettings) -> bool {
+pub(in crate::host) fn is_made_at_start(file: &Path, settings: &UnitSettings) -> bool {
     ["/run", "/var/run", "%t", "/dev/shm", "/tmp"]
         .iter()
         .any(|dir| file.starts_with(dir))

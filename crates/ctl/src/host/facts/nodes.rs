@@ -5,24 +5,24 @@ use std::path::{Path, PathBuf};
 use super::processes::NodeProcess;
 use super::programs;
 use super::wrapper::{self, WrappedNode};
-use crate::config::launch::Launch;
-use crate::config::translate::Translation;
-use crate::config::unit_note::{self, UnitNote};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::backend_choice::chooses_redb;
-use crate::ctl::host::service::{PackagedService, drop_ins, is_packaged_unit};
-use crate::ctl::host::systemd::unit_file::UnitSettings;
-use crate::ctl::host::systemd::{self, UnitFacts, trial};
-use crate::ctl::host::upgrade_record::{UnreadableRecord, UpgradeRecord};
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::migration::detect::summary::has_served;
+use crate::error::CtlError;
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::service::backend_choice::chooses_redb;
+use crate::host::service::{PackagedService, drop_ins, is_packaged_unit};
+use crate::host::systemd::unit_file::UnitSettings;
+use crate::host::systemd::{self, UnitFacts, trial};
+use crate::host::upgrade_record::{UnreadableRecord, UpgradeRecord};
+use aspen_base::config::launch::Launch;
+use aspen_base::config::translate::Translation;
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_migration::migration::detect::summary::has_served;
 
 /// A service that runs a node, or would.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct FoundNode {
+pub(in crate::host) struct FoundNode {
     pub(crate) unit: UnitFacts,
     /// What the unit starts, and the node to which that leads.
     pub(crate) command: Launch,
@@ -39,7 +39,7 @@ pub(in crate::ctl::host) struct FoundNode {
 
 /// All that the procedures know of nodes.
 #[derive(Debug, Default)]
-pub(in crate::ctl::host) struct HostFacts {
+pub(in crate::host) struct HostFacts {
     pub(crate) nodes: Vec<FoundNode>,
     /// Legacy nodes that run without a service of their own.
     pub(crate) unsupervised: Vec<NodeProcess>,
@@ -346,7 +346,7 @@ impl FoundNode {
 }
 
 /// How systemd would start `unit`.
-pub(in crate::ctl::host) fn command_of(
+pub(in crate::host) fn command_of(
     unit: &UnitFacts,
     settings: &UnitSettings,
 ) -> Result<Launch, String> {

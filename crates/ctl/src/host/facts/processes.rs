@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use procfs::process::{Process, all_processes};
 
 use super::wrapper;
-use crate::config::launch::Launch;
-use crate::ctl::host::systemd::running::launch_of;
-use crate::fs::{durable, names};
-use crate::os::open_files::OpenFiles;
+use crate::host::systemd::running::launch_of;
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::{durable, names};
+use aspen_base::os::open_files::OpenFiles;
 
 /// Programs that stay between systemd and a node only to start it. Any other may be a supervisor, whose
 /// unit runs more than this node.
@@ -20,7 +20,7 @@ const STARTERS: [&str; 14] = [
 
 /// A process that uses a data directory.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct NodeProcess {
+pub(in crate::host) struct NodeProcess {
     pub(crate) pid: i32,
     pub(crate) data_dir: PathBuf,
     /// Only this release and its predecessors take the lock of the directory.

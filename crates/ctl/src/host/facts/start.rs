@@ -2,16 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::LoadedConfig;
-use crate::ctl::host::refusal::Refusal;
-use crate::fs::durable;
-use crate::migration::detect::summary::DataSummary;
-use crate::rows::kind::FileKind;
-use crate::service::DryRunResult;
+use crate::host::refusal::Refusal;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::durable;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::rows::kind::FileKind;
+use aspen_node::service::DryRunResult;
 
 /// The bytes that a step needs in a directory, and those that are free there.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct Space {
+pub(in crate::host) struct Space {
     pub(crate) dir: PathBuf,
     pub(crate) needed: u64,
     /// `None` if the file system does not tell.
@@ -41,7 +41,7 @@ impl Space {
 
 /// The dry run of a start.
 #[derive(Debug, Default)]
-pub(in crate::ctl::host) struct StartFacts {
+pub(in crate::host) struct StartFacts {
     pub(crate) dry_run: DryRunResult,
     /// `None` if there is nothing to migrate.
     pub(crate) space_for_migration: Option<Space>,

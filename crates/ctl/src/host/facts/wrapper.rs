@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::str::Chars;
 
 use super::programs;
-use crate::config::launch::Launch;
-use crate::ctl::host::read_text;
-use crate::fs::durable;
+use crate::host::read_text;
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::durable;
 
 const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "zsh", "init-d-script"];
 /// Linux reads no more of a `#!` line.
@@ -31,7 +31,7 @@ const MAX_NESTING: usize = 8;
 
 /// The node at the end of a command.
 #[derive(Clone, Debug)]
-pub(in crate::ctl::host) struct WrappedNode {
+pub(in crate::host) struct WrappedNode {
     pub(crate) launch: Launch,
     pub(crate) program: PathBuf,
     /// The scripts on the way, and the files that they source.
@@ -42,10 +42,7 @@ pub(in crate::ctl::host) struct WrappedNode {
 }
 
 /// Follows `command`. Each script is read as `edit` returns it.
-pub(in crate::ctl::host) fn follow(
-    command: &Launch,
-    edit: &dyn Fn(String) -> String,
-) -> WrappedNode {
+pub(in crate::host) fn follow(command: &Launch, edit: &dyn Fn(String) -> String) -> WrappedNode {
     let mut scripts = Vec::new();
     let mut launch = command.clone();
     let mut is_understood = false;
@@ -90,7 +87,7 @@ fn program_file(word: Option<&String>, launch: &Launch) -> PathBuf {
 }
 
 /// Reads only the start of `program`, because this is asked for each service of the machine.
-pub(in crate::ctl::host) fn is_shell_script(program: &Path) -> bool {
+pub(in crate::host) fn is_shell_script(program: &Path) -> bool {
     let start = durable::read_regular_following_links(program, SHEBANG_BYTES).unwrap_or_default();
     let text = String::from_utf8_lossy(&start);
     let interpreter = text.strip_prefix("#!").and_then(|it| it.lines().next());
@@ -297,7 +294,7 @@ impl<'a> ShellReader<'a> {
             let command = enclosed(text, '(', ')');
             return match self.scripts.last() {
                 Some(script) if command.contains("dirname") => {
-                    crate::fs::names::parent(script).display().to_string()
+                    aspen_base::fs::names::parent(script).display().to_string()
                 }
                 _ => format!("$({command})").replace(' ', "_"),
             };

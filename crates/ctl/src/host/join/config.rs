@@ -3,22 +3,22 @@
 use std::net::SocketAddr;
 
 use super::decision::{JoinAction, JoinDecision};
-use crate::config::cluster_file::ClusterFile;
-use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::settings::Settings;
-use crate::config::{ConfigError, LoadedConfig, id_file};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::credentials::{self, Credential};
-use crate::ctl::host::cluster::file::copy_of;
-use crate::ctl::host::cluster::history::values_of;
-use crate::ctl::host::cluster::{http_of, listen_address};
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::PACKAGED_CONFIG;
-use crate::ctl::host::setup::member_setup::{MemberSetup, initial_member, require_no_override};
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::{ExpectedCredentials, FileStep};
-use crate::fs::durable;
+use crate::error::CtlError;
+use crate::host::cluster::credentials::{self, Credential};
+use crate::host::cluster::file::copy_of;
+use crate::host::cluster::history::values_of;
+use crate::host::cluster::{http_of, listen_address};
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::service::PACKAGED_CONFIG;
+use crate::host::setup::member_setup::{MemberSetup, initial_member, require_no_override};
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::{ExpectedCredentials, FileStep};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::rewrite::{self, NewSetting, with_settings};
+use aspen_base::config::settings::Settings;
+use aspen_base::config::{ConfigError, LoadedConfig, id_file};
+use aspen_base::fs::durable;
 
 /// The service's settings as a member, and the steps that write them.
 pub(super) struct MemberConfig {

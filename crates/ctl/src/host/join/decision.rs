@@ -19,14 +19,14 @@ use serde::{Deserialize, Serialize};
 
 use super::facts::{Caller, JoinFacts, JoinRequest, NodeState, UnfinishedJoin};
 use super::probe::Problem;
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::history::{self, Change, Subject};
-use crate::ctl::host::cluster::survey::RunningCluster;
-use crate::ctl::host::refusal::Refusal;
-use crate::model::limits::MAX_VOTERS;
-use crate::protocol::api::requests::Role;
-use crate::protocol::api::responses::Member;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::history::{self, Change, Subject};
+use crate::host::cluster::survey::RunningCluster;
+use crate::host::refusal::Refusal;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::model::limits::MAX_VOTERS;
+use aspen_base::protocol::api::requests::Role;
+use aspen_base::protocol::api::responses::Member;
 
 /// How the machine becomes a member.
 pub(super) struct JoinDecision {

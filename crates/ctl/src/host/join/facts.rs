@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::probe::{self, ProbeResults};
-use crate::config::LoadedConfig;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::known_members::KnownMembers;
-use crate::config::settings::Settings;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::file;
-use crate::ctl::host::cluster::history::{self, MemberHistory};
-use crate::ctl::host::cluster::survey::{ClusterSurvey, Corrections, RunningCluster};
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::aside;
-use crate::fs::durable;
-use crate::migration::detect::summary::{DataSummary, stored_identity};
-use crate::protocol::api::requests::Role;
-use crate::protocol::api::responses::Status;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::file;
+use crate::host::cluster::history::{self, MemberHistory};
+use crate::host::cluster::survey::{ClusterSurvey, Corrections, RunningCluster};
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::aside;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::durable;
+use aspen_base::protocol::api::requests::Role;
+use aspen_base::protocol::api::responses::Status;
+use aspen_migration::migration::detect::summary::{DataSummary, stored_identity};
 
 /// What the operator has asked for.
 #[derive(Clone, Copy, Debug, Default)]

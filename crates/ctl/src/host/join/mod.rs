@@ -33,15 +33,15 @@ use super::refusal::Refusal;
 use super::service::{self, PackagedService};
 use super::setup::own_service::OwnService;
 use super::steps::{Step, UnitStep};
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::commands::restore::join_command;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::input::path::visible_path;
-use crate::input::words;
-use crate::migration::detect::messages::missing_state::bootstrap_blocker;
-use crate::store::disk_reserve::MIN_FLOOR_BYTES;
+use crate::commands::restore::join_command;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::words;
+use aspen_migration::migration::detect::messages::missing_state::bootstrap_blocker;
+use aspen_node::store::disk_reserve::MIN_FLOOR_BYTES;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]

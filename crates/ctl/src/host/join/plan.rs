@@ -14,14 +14,14 @@ use serde_json::json;
 
 use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision, Rotation};
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::history::Subject;
-use crate::ctl::host::plan::{FactSheet, Plan, figures};
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::{
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::history::Subject;
+use crate::host::plan::{FactSheet, Plan, figures};
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::{
     ClusterStep, DataStep, ExpectedCredentials, ExpectedNode, FileStep, UnitStep,
 };
-use crate::protocol::api::requests::Role;
+use aspen_base::protocol::api::requests::Role;
 
 /// What `--via` needs of a member's plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]

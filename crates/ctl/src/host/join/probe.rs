@@ -5,18 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::connection::client::request_in_parallel;
-use crate::ctl::connection::tls::ClientTls;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::access::{ClusterAccess, no_leader_reason};
-use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
-use crate::ctl::host::cluster::credentials::{
+use crate::connection::client::request_in_parallel;
+use crate::connection::tls::ClientTls;
+use crate::error::CtlError;
+use crate::host::cluster::access::{ClusterAccess, no_leader_reason};
+use crate::host::cluster::certificates::{self, FoundCertificate};
+use crate::host::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::host::cluster::survey::ClusterSurvey;
-use crate::ctl::host::cluster::{host_of, http_of};
-use crate::protocol::api::responses::Status;
+use crate::host::cluster::survey::ClusterSurvey;
+use crate::host::cluster::{host_of, http_of};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::protocol::api::responses::Status;
 
 /// What stands between this machine and the node of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 
 use super::decision::JoinAction;
 use super::plan::MemberJoinFacts;
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::is_local;
-use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
-use crate::ctl::host::cluster::survey::ClusterSurvey;
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::steps::ClusterStep;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::is_local;
+use crate::host::cluster::remote::{MemberReports, RemoteHosts};
+use crate::host::cluster::survey::ClusterSurvey;
+use crate::host::plan::Plan;
+use crate::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
+use crate::host::refusal::Refusal;
+use crate::host::steps::ClusterStep;
+use aspen_base::config::cluster_file::ClusterFile;
 
 pub(super) fn run_on_all(
     template: &str,
@@ -175,8 +175,8 @@ fn without_needless_founders(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ctl::host::plan::step_names::{names, undone};
-    use crate::ctl::host::samples;
+    use crate::host::plan::step_names::{names, undone};
+    use crate::host::samples;
 
     type Change = fn(&mut MemberJoinFacts);
 

@@ -7,17 +7,17 @@ use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
 use super::facts::{JoinFacts, JoinRequest, NodeState, OwnData};
 use super::probe::{ProbeResults, Problem};
-use crate::config::known_members::KnownMembers;
-use crate::config::values::Secret;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::history::{self, MemberHistory, Subject};
-use crate::ctl::host::cluster::survey::{Corrections, RunningCluster};
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::plan::step_names::{assert_steps, assert_undone_up_to};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::samples::{self, cluster_file as file};
-use crate::ctl::host::steps::FileStep;
-use crate::protocol::api::responses::Member;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::history::{self, MemberHistory, Subject};
+use crate::host::cluster::survey::{Corrections, RunningCluster};
+use crate::host::plan::Plan;
+use crate::host::plan::step_names::{assert_steps, assert_undone_up_to};
+use crate::host::refusal::Refusal;
+use crate::host::samples::{self, cluster_file as file};
+use crate::host::steps::FileStep;
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::config::values::Secret;
+use aspen_base::protocol::api::responses::Member;
 
 /// What the third machine holds.
 #[derive(Clone, Copy, Debug)]

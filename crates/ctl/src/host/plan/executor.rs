@@ -12,15 +12,15 @@ use std::sync::Arc;
 use signal_hook::consts::SIGHUP;
 
 use super::{FactSheet, Plan, Undo};
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::steps::Step;
-use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::ctl::output;
-use crate::fs::durable::system_files;
-use crate::os::threads;
-use crate::telemetry::Chain;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::steps::Step;
+use crate::host::systemd::{UnitFacts, systemctl};
+use crate::output;
+use aspen_base::fs::durable::system_files;
+use aspen_base::os::threads;
+use aspen_base::telemetry::Chain;
 
 struct FailedStep {
     /// Counted from 1.
@@ -53,7 +53,7 @@ impl Host for LocalHost {
 
 impl Plan {
     /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
-    pub(in crate::ctl::host) fn carry_out(
+    pub(in crate::host) fn carry_out(
         &self,
         consent: &ConsentOptions,
         json: bool,

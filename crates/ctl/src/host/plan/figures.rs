@@ -4,15 +4,15 @@ use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
 use super::{FactSheet, Plan};
-use crate::config::settings::Settings;
-use crate::config::values::MigrationMode;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::start::{Space, StartFacts};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::output;
-use crate::fs::names::parent;
-use crate::migration::detect::summary::DataSummary;
-use crate::rows::kind::FileKind;
+use crate::error::CtlError;
+use crate::host::facts::start::{Space, StartFacts};
+use crate::host::refusal::Refusal;
+use crate::output;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::MigrationMode;
+use aspen_base::fs::names::parent;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::rows::kind::FileKind;
 
 /// About half of what docs/reference/benchmarks.md has, since a promise that is too short does more harm.
 const BYTES_PER_SECOND: u64 = 300_000_000;
@@ -25,11 +25,11 @@ const USUAL_RESERVE_BYTES: u64 = 100 << 20;
 const LONG_SECONDS: u64 = 10;
 
 /// About how long a node is down while `data` is copied.
-pub(in crate::ctl::host) fn seconds_for_copy(data: &DataSummary) -> u64 {
+pub(in crate::host) fn seconds_for_copy(data: &DataSummary) -> u64 {
     FIXED_SECONDS + data.bytes / BYTES_PER_SECOND + data.keys / KEYS_PER_SECOND
 }
 
-pub(in crate::ctl::host) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
+pub(in crate::host) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     let dir = parent(&data.state);
     let backend = if data.backend == FileKind::Sqlite {
         "sqlite"
@@ -49,7 +49,7 @@ pub(in crate::ctl::host) fn add_data(sheet: &mut FactSheet, data: &DataSummary) 
 }
 
 /// Fails if the space is short.
-pub(in crate::ctl::host) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refusal> {
+pub(in crate::host) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refusal> {
     let mut text = format!("{} needed", DecimalBytes(space.needed));
     if let Some(free) = space.free {
         text += &format!(", {} free", DecimalBytes(free));
@@ -62,13 +62,13 @@ pub(in crate::ctl::host) fn add_space(sheet: &mut FactSheet, space: &Space) -> R
     space.require()
 }
 
-pub(in crate::ctl::host) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
+pub(in crate::host) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
     let text = format!("about {seconds} s{remark}");
     sheet.add("downtime", &text, json!({"downtime_seconds": seconds}));
 }
 
 /// Adds what a start costs, and the warnings of its dry run. Fails if the node would not start.
-pub(in crate::ctl::host) fn add_start(
+pub(in crate::host) fn add_start(
     plan: &mut Plan,
     start: &StartFacts,
     data: Option<&DataSummary>,
@@ -110,7 +110,7 @@ pub(in crate::ctl::host) fn add_start(
 }
 
 /// Adds what clients need.
-pub(in crate::ctl::host) fn add_clients(
+pub(in crate::host) fn add_clients(
     sheet: &mut FactSheet,
     settings: &Settings,
     has_legacy_clients: bool,

@@ -14,8 +14,8 @@ pub(super) mod summary;
 use serde_json::{Map, Value, json};
 
 use super::steps::Step;
-use crate::ctl::error::CtlError;
-use crate::os::panics::assert_invariant;
+use crate::error::CtlError;
+use aspen_base::os::panics::assert_invariant;
 
 /// Facts under a headline, for people and for programs.
 #[derive(Debug, Default)]

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::remote::{MemberReport, MemberReports, RemoteHosts};
-use crate::ctl::host::cluster::with_port;
-use crate::ctl::host::plan::{FactSheet, Plan};
-use crate::ctl::host::steps::ClusterStep;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::remote::{MemberReport, MemberReports, RemoteHosts};
+use crate::host::cluster::with_port;
+use crate::host::plan::{FactSheet, Plan};
+use crate::host::steps::ClusterStep;
+use aspen_base::config::cluster_file::ClusterFile;
 
 /// All that a member says after a failure. The command with `--via` has the advice for the cluster.
-pub(in crate::ctl::host) const MEMBER_FAILURE: &str = "No write is lost.";
+pub(in crate::host) const MEMBER_FAILURE: &str = "No write is lost.";
 
 /// The members whose report has what `is_wanted` accepts.
-pub(in crate::ctl::host) fn members_with<F>(
+pub(in crate::host) fn members_with<F>(
     reports: &MemberReports<F>,
     is_wanted: impl Fn(&MemberReport<F>) -> bool,
 ) -> Vec<u64> {
@@ -24,11 +24,11 @@ pub(in crate::ctl::host) fn members_with<F>(
     wanted.map(|(id, _)| *id).collect()
 }
 
-pub(in crate::ctl::host) fn has_steps<F>(report: &MemberReport<F>) -> bool {
+pub(in crate::host) fn has_steps<F>(report: &MemberReport<F>) -> bool {
     !report.steps.is_empty()
 }
 
-pub(in crate::ctl::host) fn remote_step(
+pub(in crate::host) fn remote_step(
     remotes: &RemoteHosts,
     ids: Vec<u64>,
     arguments: &str,
@@ -43,7 +43,7 @@ pub(in crate::ctl::host) fn remote_step(
 }
 
 /// A legacy node keeps the port of its API, which the file need not name.
-pub(in crate::ctl::host) fn take_ports(
+pub(in crate::host) fn take_ports(
     file: &mut ClusterFile,
     port_of_line: impl Fn(u64) -> Option<u16>,
 ) {
@@ -55,7 +55,7 @@ pub(in crate::ctl::host) fn take_ports(
 }
 
 /// A plan that shows what each member has found, and has no steps yet.
-pub(in crate::ctl::host) fn plan_of<F>(
+pub(in crate::host) fn plan_of<F>(
     remotes: &RemoteHosts,
     reports: &MemberReports<F>,
     verb: &str,
@@ -87,11 +87,11 @@ pub(in crate::ctl::host) fn plan_of<F>(
 }
 
 /// The headline once [`ClusterStep::CompareData`] has passed.
-pub(in crate::ctl::host) const SAME_DATA: &str =
+pub(in crate::host) const SAME_DATA: &str =
     "Done. The cluster serves, and its members hold the same data.";
 
 /// The summary of a cluster that serves.
-pub(in crate::ctl::host) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
+pub(in crate::host) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
     let mut sheet = FactSheet::new(headline.to_owned());
     let Ok(members) = ClusterAccess::to_all(file).members_now() else {
         return sheet;
@@ -110,7 +110,7 @@ pub(in crate::ctl::host) fn summary(headline: &str, file: &ClusterFile) -> FactS
 }
 
 /// The arguments of `upgrade --via` on each member.
-pub(in crate::ctl::host) fn upgrade_arguments(is_live: bool) -> &'static str {
+pub(in crate::host) fn upgrade_arguments(is_live: bool) -> &'static str {
     if is_live {
         "upgrade --cluster - --with-others --live"
     } else {

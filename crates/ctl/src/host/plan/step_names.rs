@@ -5,11 +5,11 @@ use std::fmt::Debug;
 use std::path::Path;
 
 use super::Plan;
-use crate::ctl::host::samples::UNITS;
-use crate::ctl::host::steps::{ClusterStep, FileStep, Step, UnitStep};
+use crate::host::samples::UNITS;
+use crate::host::steps::{ClusterStep, FileStep, Step, UnitStep};
 
 /// Such as `Stop kv.service`. The path of a unit or a drop-in is relative.
-pub(in crate::ctl::host) fn name(step: &Step) -> String {
+pub(in crate::host) fn name(step: &Step) -> String {
     let variant: &dyn Debug = match step {
         Step::File(step) => step,
         Step::Unit(step) => step,
@@ -56,12 +56,12 @@ pub(in crate::ctl::host) fn name(step: &Step) -> String {
     format!("{variant} {target}")
 }
 
-pub(in crate::ctl::host) fn names(steps: &[Step]) -> Vec<String> {
+pub(in crate::host) fn names(steps: &[Step]) -> Vec<String> {
     steps.iter().map(name).collect()
 }
 
 /// How many steps are undone if one of them fails.
-pub(in crate::ctl::host) fn undone(plan: &Plan) -> usize {
+pub(in crate::host) fn undone(plan: &Plan) -> usize {
     (1..=plan.steps.len())
         .filter(|number| plan.undo_of_step(*number).is_some())
         .count()
@@ -69,7 +69,7 @@ pub(in crate::ctl::host) fn undone(plan: &Plan) -> usize {
 
 /// The plan has exactly one step for each of `beginnings`, in their order.
 #[track_caller]
-pub(in crate::ctl::host) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
+pub(in crate::host) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
     let steps = names(&plan.steps);
     let fits = steps.len() == beginnings.len()
         && steps
@@ -81,7 +81,7 @@ pub(in crate::ctl::host) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
 
 /// The plan has steps with these `beginnings` in this order, and none that begins with one of `absent`.
 #[track_caller]
-pub(in crate::ctl::host) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
+pub(in crate::host) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
     let steps = names(&plan.steps);
     let mut rest = steps.iter();
     for start in beginnings {
@@ -100,7 +100,7 @@ pub(in crate::ctl::host) fn assert_order(plan: &Plan, beginnings: &[&str], absen
 
 /// `last` is how the last step begins whose failure is undone.
 #[track_caller]
-pub(in crate::ctl::host) fn assert_undone_up_to(plan: &Plan, last: Option<&str>) {
+pub(in crate::host) fn assert_undone_up_to(plan: &Plan, last: Option<&str>) {
     let numbered = (1..).zip(names(&plan.steps));
     let undone = numbered.filter(|(number, _)| plan.undo_of_step(*number).is_some());
     match (undone.last(), last) {

@@ -9,15 +9,15 @@ use serde_json::json;
 
 use super::FactSheet;
 use super::figures::add_data;
-use crate::ctl::host::read_text;
-use crate::ctl::host::steps::aside::SET_ASIDE;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::migration::detect::summary::DataSummary;
-use crate::migration::history::{Record, Verified};
+use crate::host::read_text;
+use crate::host::steps::aside::SET_ASIDE;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::migration::history::{Record, Verified};
 
 /// Adds the result of a migration in `dir`: keys, verification and backups.
-pub(in crate::ctl::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
+pub(in crate::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
     let history = read_text(&dir.history()).unwrap_or_default();
     let record = history
         .lines()
@@ -57,7 +57,7 @@ pub(in crate::ctl::host) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) 
 }
 
 /// Adds the data that `dir` has now, and where its former data is.
-pub(in crate::ctl::host) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
+pub(in crate::host) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
     if let Ok(Some(data)) = DataSummary::read(dir) {
         add_data(sheet, &data);
     }
@@ -70,13 +70,13 @@ pub(in crate::ctl::host) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
     }
 }
 
-pub(in crate::ctl::host) fn modified(path: &Path) -> Option<SystemTime> {
+pub(in crate::host) fn modified(path: &Path) -> Option<SystemTime> {
     durable::metadata(path).and_then(|it| it.modified()).ok()
 }
 
 /// Says "Done" only if no former member serves another cluster. `peers` are those that do, and the command
 /// `join` brings them into this one.
-pub(in crate::ctl::host) fn done_unless_left_behind(
+pub(in crate::host) fn done_unless_left_behind(
     outcome: &str,
     peers: &BTreeSet<String>,
     what_they_do: &str,

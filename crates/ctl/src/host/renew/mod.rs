@@ -20,9 +20,9 @@ use super::plan::{FactSheet, Plan};
 use super::service::PackagedService;
 use super::setup::member_setup::certificate_files;
 use super::steps::serves_other_certificate;
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use aspen_base::config::cluster_file::ClusterFile;
 
 /// Options of `aspenctl renew`.
 #[derive(Args, Debug)]

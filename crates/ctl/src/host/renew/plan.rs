@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use crate::ctl::host::plan::{FactSheet, Plan};
-use crate::ctl::host::service::PackagedService;
-use crate::ctl::host::steps::files::InstalledFile;
-use crate::ctl::host::steps::{FileStep, UnitStep};
+use crate::host::plan::{FactSheet, Plan};
+use crate::host::service::PackagedService;
+use crate::host::steps::files::InstalledFile;
+use crate::host::steps::{FileStep, UnitStep};
 
 /// The certificate of a service.
 pub(super) enum Finding {
@@ -69,7 +69,7 @@ pub(super) fn plan(findings: Vec<(PackagedService, Finding)>) -> Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::host::plan::step_names::names;
+    use crate::host::plan::step_names::names;
 
     #[test]
     fn a_renewal_has_work_until_the_node_serves_a_certificate_that_is_not_due() {

@@ -3,27 +3,27 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use crate::ctl::commands::{restore, verify_backup};
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::start::Space;
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::data;
-use crate::ctl::host::time_stamp;
-use crate::fs::names::{self, DataDir};
-use crate::fs::{durable, shell_quote};
-use crate::migration::convert::backup::allocated_bytes;
-use crate::migration::convert::checks::RESERVE_BYTES;
-use crate::migration::detect::facts::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
-use crate::migration::detect::messages::corruption;
-use crate::migration::history::RunInfo;
-use crate::model::checksum::WRONG_ROWS;
-use crate::os::exit::Exit;
-use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::api::corruption::Scrubbed;
-use crate::recovery::repair_log::{RebuildError, RepairLog};
-use crate::recovery::salvage::{Loss, Salvage};
-use crate::telemetry::Chain;
+use crate::commands::{restore, verify_backup};
+use crate::connection::client::{Client, HttpRequest};
+use crate::error::CtlError;
+use crate::host::facts::start::Space;
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::data;
+use crate::host::time_stamp;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::model::checksum::WRONG_ROWS;
+use aspen_base::os::exit::Exit;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::protocol::api::corruption::Scrubbed;
+use aspen_base::telemetry::Chain;
+use aspen_migration::migration::convert::backup::allocated_bytes;
+use aspen_migration::migration::convert::checks::RESERVE_BYTES;
+use aspen_migration::migration::detect::facts::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
+use aspen_migration::migration::detect::messages::corruption;
+use aspen_migration::migration::history::RunInfo;
+use aspen_node::recovery::repair_log::{RebuildError, RepairLog};
+use aspen_node::recovery::salvage::{Loss, Salvage};
 
 /// A corrupt state machine, and what it can be rebuilt from.
 pub(super) struct CorruptionFacts {

@@ -22,16 +22,16 @@ use super::plan::{FactSheet, figures};
 use super::service::full_unit_name;
 use super::setup::own_service::OwnService;
 use super::systemd;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
-use crate::migration::detect::messages::corruption::has_legacy_data;
-use crate::migration::detect::summary::DataSummary;
-use crate::protocol::advice::AFTER_LEGACY_STEP;
-use crate::recovery::salvage::Loss;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
+use aspen_base::protocol::advice::AFTER_LEGACY_STEP;
+use aspen_migration::migration::detect::messages::corruption::has_legacy_data;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_node::recovery::salvage::Loss;
 
 /// Options of `aspenctl repair`.
 #[derive(Args, Debug)]
@@ -83,7 +83,7 @@ pub(super) fn service_on(dir: &Path) -> Result<Option<OwnService>, CtlError> {
         if is_running && durable::is_same_dir(data_dir, dir) {
             return Err(CtlError::Transient(format!(
                 "the node runs in its own unit. Run `systemctl stop {}`, repeat this command, and start the unit again",
-                crate::fs::shell_quote::word(unit)
+                aspen_base::fs::shell_quote::word(unit)
             )));
         }
     }

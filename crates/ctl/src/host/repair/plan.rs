@@ -4,14 +4,14 @@ use indicatif::HumanCount;
 use serde_json::json;
 
 use super::facts::{Base, CorruptionFacts};
-use crate::ctl::host::plan::{FactSheet, Plan, figures};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::{DataStep, ExpectedNode, UnitStep};
-use crate::ctl::output;
-use crate::fs::names::DataDir;
-use crate::recovery::rebuild::Rebuild;
-use crate::recovery::salvage::{Loss, Salvage};
+use crate::host::plan::{FactSheet, Plan, figures};
+use crate::host::refusal::Refusal;
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::{DataStep, ExpectedNode, UnitStep};
+use crate::output;
+use aspen_base::fs::names::DataDir;
+use aspen_node::recovery::rebuild::Rebuild;
+use aspen_node::recovery::salvage::{Loss, Salvage};
 
 /// The text of a plan lists at most so many lost keys, and as many unverified ones.
 const MAX_LISTED: usize = 500;

@@ -3,9 +3,9 @@
 
 use super::facts::{Base, Cause, ChosenBackup, CorruptionFacts};
 use super::plan::plan;
-use crate::ctl::host::plan::step_names::assert_steps;
-use crate::ctl::host::samples;
-use crate::fs::names::DataDir;
+use crate::host::plan::step_names::assert_steps;
+use crate::host::samples;
+use aspen_base::fs::names::DataDir;
 
 /// `free` is the space for the copy of a backup, if one is needed.
 fn corruption(free: Option<u64>) -> Option<CorruptionFacts> {

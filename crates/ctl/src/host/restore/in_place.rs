@@ -8,21 +8,21 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::ctl::commands::restore::{RECEIVED, RestoreOptions};
-use crate::ctl::commands::verify_backup;
-use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file;
-use crate::ctl::files::spool::InputStream;
-use crate::ctl::host::lock::take_host;
-use crate::ctl::host::plan::{FactSheet, Plan, summary};
-use crate::ctl::host::repair::service_on;
-use crate::ctl::host::steps::{DataStep, FileStep, UnitStep};
-use crate::ctl::output;
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::corruption;
-use crate::protocol::advice::AFTER_LEGACY_STEP;
+use crate::commands::restore::{RECEIVED, RestoreOptions};
+use crate::commands::verify_backup;
+use crate::error::CtlError;
+use crate::files::output_file;
+use crate::files::spool::InputStream;
+use crate::host::lock::take_host;
+use crate::host::plan::{FactSheet, Plan, summary};
+use crate::host::repair::service_on;
+use crate::host::steps::{DataStep, FileStep, UnitStep};
+use crate::output;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_base::protocol::advice::AFTER_LEGACY_STEP;
+use aspen_migration::migration::detect::messages::corruption;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
     cluster, and the other members of its present one stop serving.";

@@ -8,14 +8,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::known_members::KnownMembers;
-use crate::ctl::host::cluster::{history, port_of};
+use crate::host::cluster::{history, port_of};
+use aspen_base::config::cluster_file::{ClusterFile, MemberLine};
+use aspen_base::config::known_members::KnownMembers;
 
 type Lines = BTreeMap<u64, MemberLine>;
 
 /// The lists of members that a machine has, the most current one first. Each may be empty.
-pub(in crate::ctl::host) struct MemberSources {
+pub(in crate::host) struct MemberSources {
     pub(crate) id: u64,
     pub(crate) listen: SocketAddr,
     /// The node's own peer address in its configuration.
@@ -28,7 +28,7 @@ pub(in crate::ctl::host) struct MemberSources {
 }
 
 #[derive(Default)]
-pub(in crate::ctl::host) struct FormerCluster {
+pub(in crate::host) struct FormerCluster {
     /// Where the other members reach this node.
     pub(crate) own_peer: String,
     pub(crate) members: Lines,

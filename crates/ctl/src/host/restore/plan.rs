@@ -8,16 +8,16 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::members::FormerCluster;
-use crate::config::rewrite::NewSetting;
-use crate::config::settings::Settings;
-use crate::ctl::connection::explore::Clusters;
-use crate::ctl::host::facts::start::Space;
-use crate::ctl::host::plan::{FactSheet, Plan, figures};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
-use crate::ctl::output;
-use crate::migration::detect::summary::DataSummary;
+use crate::connection::explore::Clusters;
+use crate::host::facts::start::Space;
+use crate::host::plan::{FactSheet, Plan, figures};
+use crate::host::refusal::Refusal;
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
+use crate::output;
+use aspen_base::config::rewrite::NewSetting;
+use aspen_base::config::settings::Settings;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 pub(super) struct RestoreFacts {
     pub(super) settings: Settings,

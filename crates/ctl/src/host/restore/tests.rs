@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use super::members::{FormerCluster, MemberSources};
 use super::plan::{RestoreFacts, plan};
-use crate::config::cluster_file::MemberLine;
-use crate::config::known_members::KnownMembers;
-use crate::ctl::connection::explore::Clusters;
-use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
-use crate::ctl::host::samples;
-use crate::rows::kind::FileKind;
+use crate::connection::explore::Clusters;
+use crate::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
+use crate::host::samples;
+use aspen_base::config::cluster_file::MemberLine;
+use aspen_base::config::known_members::KnownMembers;
+use aspen_migration::rows::kind::FileKind;
 
 fn facts(members: &[u64]) -> RestoreFacts {
     RestoreFacts {

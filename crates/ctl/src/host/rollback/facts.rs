@@ -4,27 +4,27 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::legacy_unit;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::facts::start::Space;
-use crate::ctl::host::facts::{programs, wrapper};
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::NODE_PROGRAM;
-use crate::ctl::host::service::backend_choice::{chooses_redb, text_with_sqlite};
-use crate::ctl::host::service::drop_ins::for_instance;
-use crate::ctl::host::steps::legacy_files;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::ctl::host::wait::MEMBERS_TIMEOUT;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::summary::DataSummary;
-use crate::migration::legacy::limits::{DataShape, limits};
-use crate::model::entry::{Entry, Payload, Request};
-use crate::raft_log;
-use crate::rows::kind::FileKind;
+use crate::error::CtlError;
+use crate::host::facts::files::FileListing;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::facts::start::Space;
+use crate::host::facts::{programs, wrapper};
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::service::NODE_PROGRAM;
+use crate::host::service::backend_choice::{chooses_redb, text_with_sqlite};
+use crate::host::service::drop_ins::for_instance;
+use crate::host::steps::legacy_files;
+use crate::host::upgrade_record::UpgradeRecord;
+use crate::host::wait::MEMBERS_TIMEOUT;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::entry::{Entry, Payload, Request};
+use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::migration::legacy::limits::{DataShape, limits};
+use aspen_migration::raft_log;
+use aspen_migration::rows::kind::FileKind;
 
 pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
@@ -169,7 +169,7 @@ fn shape_of(data: &DataSummary) -> DataShape {
 }
 
 /// The warnings of a rollback, for a legacy node that an undo may have put on SQLite.
-pub(in crate::ctl::host) fn legacy_limits(dir: &DataDir) -> Vec<String> {
+pub(in crate::host) fn legacy_limits(dir: &DataDir) -> Vec<String> {
     match DataSummary::read(dir) {
         Ok(Some(data)) if data.backend == FileKind::Sqlite => {
             let limits = limits(FileKind::Sqlite, shape_of(&data));

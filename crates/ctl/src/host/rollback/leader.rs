@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::ctl::ConnectionOptions;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::endpoints::Endpoints;
-use crate::ctl::host::plan::FactSheet;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
+use crate::ConnectionOptions;
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::endpoints::Endpoints;
+use crate::host::plan::FactSheet;
+use crate::host::upgrade_record::UpgradeRecord;
 
 /// Enough for several elections of the legacy release.
 const ELECTION_TIME: Duration = Duration::from_secs(15);

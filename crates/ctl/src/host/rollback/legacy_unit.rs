@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::config::translate::Translation;
-use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::facts::{hooks, wrapper};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins::{self, for_instance};
-use crate::ctl::host::systemd::unit_file::UnitSettings;
-use crate::ctl::host::systemd::{UnitFacts, trial};
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::{durable, names};
+use crate::host::facts::files::FileListing;
+use crate::host::facts::{hooks, wrapper};
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins::{self, for_instance};
+use crate::host::systemd::unit_file::UnitSettings;
+use crate::host::systemd::{UnitFacts, trial};
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::config::translate::Translation;
+use aspen_base::fs::{durable, names};
 
 /// Returns where the legacy node is going to listen.
 pub(super) fn check(record: &UpgradeRecord, files: &FileListing) -> Result<SocketAddr, Refusal> {

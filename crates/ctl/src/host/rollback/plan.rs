@@ -11,22 +11,20 @@ use serde_json::json;
 
 use super::PlanUndo;
 use super::facts::{BACKEND_VARIABLE, DataFigures, DataState, RollbackFacts};
-use crate::config::cluster_file::ClusterFile;
-use crate::config::unit_note::{self, UnitNote};
-use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::facts::programs::{SHARED_NAMES, kept_name};
-use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{
-    LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER, drop_ins,
-};
-use crate::ctl::host::setup::own_unit;
-use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::names::{DataDir, KEYS_CLOSED, parent, with_suffix};
-use crate::migration::legacy::limits::limits;
-use crate::rows::kind::FileKind;
+use crate::host::facts::files::FileListing;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::facts::programs::{SHARED_NAMES, kept_name};
+use crate::host::plan::{FactSheet, Plan, Undo, figures};
+use crate::host::refusal::Refusal;
+use crate::host::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER, drop_ins};
+use crate::host::setup::own_unit;
+use crate::host::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::fs::names::{DataDir, KEYS_CLOSED, parent, with_suffix};
+use aspen_migration::migration::legacy::limits::limits;
+use aspen_migration::rows::kind::FileKind;
 
 pub(super) fn plan(
     facts: &RollbackFacts,

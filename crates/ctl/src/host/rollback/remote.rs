@@ -15,20 +15,20 @@ use serde_json::json;
 
 use super::facts::{DataState, RollbackFacts};
 use super::leader;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::file;
-use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::plan::reports::{
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::host::cluster::file;
+use crate::host::cluster::remote::{MemberReports, RemoteHosts};
+use crate::host::facts::nodes::HostFacts;
+use crate::host::plan::reports::{
     MEMBER_FAILURE, has_steps, members_with, plan_of, remote_step, upgrade_arguments,
 };
-use crate::ctl::host::plan::{FactSheet, Plan, Undo};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::PackagedService;
-use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::names::DataDir;
+use crate::host::plan::{FactSheet, Plan, Undo};
+use crate::host::refusal::Refusal;
+use crate::host::service::PackagedService;
+use crate::host::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::fs::names::DataDir;
 
 /// All members begin together, so one that is silent for longer than a stop takes has failed. The cluster
 /// is down meanwhile.
@@ -115,7 +115,7 @@ fn has_no_leader(remotes: &RemoteHosts) -> bool {
 }
 
 /// What a rollback would have said about the legacy cluster that an undo has brought back.
-pub(in crate::ctl::host) fn warnings_after_undo(remotes: &RemoteHosts) -> Vec<String> {
+pub(in crate::host) fn warnings_after_undo(remotes: &RemoteHosts) -> Vec<String> {
     let reports = remotes.try_dry_run::<MemberRollbackFacts>("rollback --part limits");
     let mut warnings = plan_of(remotes, &reports.unwrap_or_default(), "rollback").warnings;
     if has_no_leader(remotes) {
@@ -135,7 +135,7 @@ fn summary(remotes: &RemoteHosts) -> FactSheet {
     FactSheet::new(format!("Done. {what_runs}."))
 }
 
-pub(in crate::ctl::host) fn read_and_plan(remotes: &RemoteHosts) -> Result<Plan, CtlError> {
+pub(in crate::host) fn read_and_plan(remotes: &RemoteHosts) -> Result<Plan, CtlError> {
     Ok(plan(remotes, &remotes.dry_run("rollback --part check")?)?)
 }
 
@@ -309,8 +309,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::MemberState::{HasFiles, NeedsFiles, Runs, Swapped};
     use super::*;
-    use crate::ctl::host::plan::step_names::{names, undone};
-    use crate::ctl::host::samples;
+    use crate::host::plan::step_names::{names, undone};
+    use crate::host::samples;
 
     fn reports(states: [MemberState; 3]) -> MemberReports<MemberRollbackFacts> {
         let mut reports = samples::reports(states.map(|state| MemberRollbackFacts {

@@ -2,14 +2,14 @@
 #![allow(clippy::unwrap_used)]
 
 use super::facts::{DataFigures, DataState, RollbackFacts};
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::samples::{self, LEGACY_PROGRAM};
-use crate::ctl::host::upgrade_record::KeptUnit;
-use crate::migration::legacy::limits::DataShape;
-use crate::rows::kind::FileKind;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::plan::Plan;
+use crate::host::plan::step_names::{assert_order, assert_steps, assert_undone_up_to};
+use crate::host::refusal::Refusal;
+use crate::host::samples::{self, LEGACY_PROGRAM};
+use crate::host::upgrade_record::KeptUnit;
+use aspen_migration::migration::legacy::limits::DataShape;
+use aspen_migration::rows::kind::FileKind;
 
 /// What an upgrade has left, for either name of the legacy unit.
 const UPGRADED: [&str; 7] = [

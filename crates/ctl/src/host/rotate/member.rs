@@ -1,16 +1,16 @@
 //! A member's part in a rotation.
 
-use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::{file, history};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::setup::own_service::OwnService;
-use crate::ctl::host::steps::{ExpectedCredentials, FileStep, Step, UnitStep};
-use crate::fs::durable;
-use crate::protocol::api::responses::Member;
+use crate::error::CtlError;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::{file, history};
+use crate::host::refusal::Refusal;
+use crate::host::setup::own_service::OwnService;
+use crate::host::steps::{ExpectedCredentials, FileStep, Step, UnitStep};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
+use aspen_base::fs::durable;
+use aspen_base::protocol::api::responses::Member;
 
 /// The running node on this machine.
 pub(super) struct RotatingMember {

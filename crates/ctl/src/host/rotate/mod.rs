@@ -27,10 +27,10 @@ use super::plan::{FactSheet, Plan};
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::setup::own_service::OwnService;
-use crate::config::values::Secret;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::fs::shell_quote;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use aspen_base::config::values::Secret;
+use aspen_base::fs::shell_quote;
 
 /// Options of `aspenctl rotate`.
 #[derive(Args, Debug)]

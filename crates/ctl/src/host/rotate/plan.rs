@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::values::Secret;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::history::fingerprint;
-use crate::ctl::host::refusal::Refusal;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::history::fingerprint;
+use crate::host::refusal::Refusal;
+use aspen_base::config::values::Secret;
 
 /// Which values a member has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::ctl::host) struct Fingerprints {
+pub(in crate::host) struct Fingerprints {
     current: String,
     second: Option<String>,
 }
@@ -35,13 +35,13 @@ impl Fingerprints {
 }
 
 /// The values that all members get next.
-pub(in crate::ctl::host) struct Round {
+pub(in crate::host) struct Round {
     pub(crate) pair: CredentialPair,
     pub(crate) purpose: &'static str,
 }
 
 /// A member that has the new token of a rotation, if this machine has missed it. Clients may use it already.
-pub(in crate::ctl::host) fn holder_of_new_token(
+pub(in crate::host) fn holder_of_new_token(
     credential: Credential,
     own: &CredentialPair,
     members: &BTreeMap<u64, Fingerprints>,
@@ -58,7 +58,7 @@ pub(in crate::ctl::host) fn holder_of_new_token(
 
 /// `own` are the values on this machine, and `members` those of all. `fresh` is the token of
 /// [`holder_of_new_token`], or else a value that has never been used.
-pub(in crate::ctl::host) fn rounds(
+pub(in crate::host) fn rounds(
     credential: Credential,
     is_finish: bool,
     own: &CredentialPair,

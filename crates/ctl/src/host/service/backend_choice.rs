@@ -3,18 +3,18 @@
 /// The names that a node takes for redb.
 const REDB_NAMES: [&str; 3] = ["redb", "persistent", "disk"];
 
-pub(in crate::ctl::host) fn chooses_redb(text: &str) -> bool {
+pub(in crate::host) fn chooses_redb(text: &str) -> bool {
     with_sqlite(text.as_bytes()) != text.as_bytes()
 }
 
 /// [`with_sqlite`] for text.
-pub(in crate::ctl::host) fn text_with_sqlite(text: String) -> String {
+pub(in crate::host) fn text_with_sqlite(text: String) -> String {
     String::from_utf8(with_sqlite(text.as_bytes())).unwrap_or(text)
 }
 
 /// Replaces redb by sqlite after the variable or the flag that chooses the backend. The text may have
 /// any encoding that extends ASCII.
-pub(in crate::ctl::host) fn with_sqlite(text: &[u8]) -> Vec<u8> {
+pub(in crate::host) fn with_sqlite(text: &[u8]) -> Vec<u8> {
     let mut result = Vec::new();
     let mut rest = text;
     while let Some((first, after_first)) = rest.split_first() {

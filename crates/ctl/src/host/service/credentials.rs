@@ -12,27 +12,27 @@ use std::process::Command;
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
 use super::drop_ins;
-use crate::config::keys_and_defaults::KEYS;
-use crate::config::legacy_unit::drop_in_of;
-use crate::config::translate::http_table_of;
-use crate::config::unit_credentials::{CredentialSource, invocation_link};
-use crate::config::unit_note::{self, UnitNote};
-use crate::config::{
+use crate::error::CtlError;
+use crate::host::MAX_TEXT_BYTES;
+use crate::host::refusal::Refusal;
+use crate::host::systemd::{UnitFacts, printed_by};
+use crate::output;
+use aspen_base::config::keys_and_defaults::KEYS;
+use aspen_base::config::legacy_unit::drop_in_of;
+use aspen_base::config::translate::http_table_of;
+use aspen_base::config::unit_credentials::{CredentialSource, invocation_link};
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::config::{
     CredentialUpdate, SERVICE_TABLE, credential_update_file, variables_of_service,
 };
-use crate::ctl::error::CtlError;
-use crate::ctl::host::MAX_TEXT_BYTES;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::systemd::{UnitFacts, printed_by};
-use crate::ctl::output;
-use crate::fs::durable::{self, system_files};
-use crate::input::secret;
+use aspen_base::fs::durable::{self, system_files};
+use aspen_base::input::secret;
 
 const REINSTALL: &str = "Install the package again, which fits the drop-in to the unit";
 
 /// Makes the secrets that `unit` names now those of its current invocation. The file is written
 /// even if it is empty, since it tells the node that it need not check its credentials itself.
-pub(in crate::ctl::host) fn pass_to(unit: &str) -> Result<(), CtlError> {
+pub(in crate::host) fn pass_to(unit: &str) -> Result<(), CtlError> {
     let unit = UnitFacts::of(unit)?;
     if unit.invocation.is_empty() {
         return Ok(());

@@ -11,19 +11,19 @@ use std::path::{Path, PathBuf};
 use procfs::process::Process;
 
 use super::PackagedService;
-use crate::config::launch::Launch;
-use crate::config::service_variables::{DEFAULT_ENVIRONMENT_FILE, assignments_in};
-use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
-use crate::ctl::host::read_text;
-use crate::ctl::host::systemd::{self, UnitFacts, running};
-use crate::fs::durable;
+use crate::host::read_text;
+use crate::host::systemd::{self, UnitFacts, running};
+use aspen_base::config::launch::Launch;
+use aspen_base::config::service_variables::{DEFAULT_ENVIRONMENT_FILE, assignments_in};
+use aspen_base::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
+use aspen_base::fs::durable;
 
 const CONFIG: &str = "ASPEN_CONFIG";
 /// The flags that matter to a client, each with the variable that no other one overrides.
 const FLAGS: [(&str, &str); 2] = [("--config", CONFIG), ("--http-addr", "ASPEN_HTTP__LISTEN")];
 
 /// The service that a command without endpoints is for. `None` if its variables name another node.
-pub(in crate::ctl::host) fn local_service() -> Option<PackagedService> {
+pub(in crate::host) fn local_service() -> Option<PackagedService> {
     let own = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let config = own(CONFIG).map(PathBuf::from);
     let service = PackagedService::with_config(config.as_deref());
@@ -35,7 +35,7 @@ pub(in crate::ctl::host) fn local_service() -> Option<PackagedService> {
 }
 
 /// The configuration with which a backup's unit reaches its node: see `nightly_backup`.
-pub(in crate::ctl::host) fn backup_config_file() -> Option<PathBuf> {
+pub(in crate::host) fn backup_config_file() -> Option<PathBuf> {
     let dirs = std::env::var_os("RUNTIME_DIRECTORY")?;
     Some(
         std::env::split_paths(&dirs)
@@ -61,7 +61,7 @@ pub(crate) fn of_local_node() -> Vec<(OsString, OsString)> {
 }
 
 /// Empty if no node could start with them: one that runs was started with others.
-pub(in crate::ctl::host) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
+pub(in crate::host) fn of_service(service: &PackagedService) -> BTreeMap<OsString, OsString> {
     let unit = service.serving_unit();
     let mut launch = launch_of(&unit);
     launch.add_variables_of_drop_in(&unit);

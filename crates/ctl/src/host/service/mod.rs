@@ -16,12 +16,12 @@ use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
-use crate::config::DEFAULT_FILE;
-use crate::config::unit_note::UnitNote;
-use crate::fs::durable::{self, system_files::FileOwner};
+use aspen_base::config::DEFAULT_FILE;
+use aspen_base::config::unit_note::UnitNote;
+use aspen_base::fs::durable::{self, system_files::FileOwner};
 
 /// The configuration that the packages install.
-pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
+pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../../packaging/config.toml");
 /// The units that the operator owns.
 pub(super) const LOCAL_UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
@@ -192,7 +192,7 @@ mod tests {
     /// A new installation would use the tokens and certificates that stay unnoticed.
     #[test]
     fn a_purge_names_all_that_join_leaves() {
-        let script = include_str!("../../../../packaging/debian/aspen.postrm");
+        let script = include_str!("../../../../../packaging/debian/aspen.postrm");
         let (_, last_loop) = script.rsplit_once("for file in ").unwrap();
         let (patterns, _) = last_loop.split_once("; do").unwrap();
         let patterns = patterns

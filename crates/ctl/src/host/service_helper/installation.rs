@@ -13,21 +13,21 @@
 use std::path::Path;
 
 use super::restart::is_forbidden;
-use crate::config::legacy_unit::PENDING_FILE;
-use crate::config::unit_note;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::facts::programs::{is_packaged_node, kept_name};
-use crate::ctl::host::read_text;
-use crate::ctl::host::service::{NODE_PROGRAM, drop_ins, is_packaged_unit};
-use crate::ctl::host::setup::own_unit;
-use crate::ctl::host::steps::FileStep;
-use crate::ctl::host::systemd::systemctl;
-use crate::ctl::host::upgrade::{kept_unit, verdict};
-use crate::ctl::output;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::facts::programs::{is_packaged_node, kept_name};
+use crate::host::read_text;
+use crate::host::service::{NODE_PROGRAM, drop_ins, is_packaged_unit};
+use crate::host::setup::own_unit;
+use crate::host::steps::FileStep;
+use crate::host::systemd::systemctl;
+use crate::host::upgrade::{kept_unit, verdict};
+use crate::output;
+use aspen_base::config::legacy_unit::PENDING_FILE;
+use aspen_base::config::unit_note;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
 
 /// The units that ran before a legacy package's scripts did, one on each line. Our own scripts write it.
 const FORMERLY_RUNNING: &str = "/var/lib/misc/aspen-package/running";

@@ -9,18 +9,18 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::ownership;
-use crate::config::unit_note::{self, UnitNote};
-use crate::config::{ConfigError, cluster_record, without_conflicts};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::lock::require_root_and_systemd;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{NODE_PROGRAM, credentials};
-use crate::ctl::host::setup::own_unit;
-use crate::ctl::host::systemd::UnitFacts;
-use crate::ctl::output;
-use crate::fs::durable::{self, system_files};
+use crate::error::CtlError;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::lock::require_root_and_systemd;
+use crate::host::refusal::Refusal;
+use crate::host::service::{NODE_PROGRAM, credentials};
+use crate::host::setup::own_unit;
+use crate::host::systemd::UnitFacts;
+use crate::output;
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::config::{ConfigError, cluster_record, without_conflicts};
+use aspen_base::fs::durable::{self, system_files};
 
 pub(super) fn prepare_start(unit: &str) -> Result<(), CtlError> {
     let Some(note) = UnitNote::read(unit) else {

@@ -19,9 +19,9 @@ use super::facts::nodes::HostFacts;
 use super::service::credentials;
 use super::upgrade::sandbox::SandboxNeeds;
 use super::upgrade::verdict;
-use crate::config::unit_note::UnitNote;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::config::unit_note::UnitNote;
 
 /// A job of `aspenctl service-helper`.
 #[derive(Debug, Subcommand)]

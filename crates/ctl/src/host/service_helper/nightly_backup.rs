@@ -14,21 +14,21 @@ use nix::unistd::{Gid, chdir, chroot, setfsgid, setfsuid, setgroups};
 use procfs::process::Process;
 use rustls::pki_types::CertificateDer;
 
-use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
-use crate::config::rewrite::{NewSetting, with_settings};
-use crate::config::settings::Settings;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::certificates::pem;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::read_text;
-use crate::ctl::host::service::{PackagedService, SERVICE_USER, drop_ins, environment};
-use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::ctl::output;
-use crate::fs::durable::{self, system_files, system_files::FileOwner};
-use crate::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
-use crate::net::certificate;
-use crate::os::threads;
-use crate::telemetry::Chain;
+use crate::error::CtlError;
+use crate::host::cluster::certificates::pem;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::read_text;
+use crate::host::service::{PackagedService, SERVICE_USER, drop_ins, environment};
+use crate::host::systemd::{UnitFacts, systemctl};
+use crate::output;
+use aspen_base::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
+use aspen_base::config::rewrite::{NewSetting, with_settings};
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::durable::{self, system_files, system_files::FileOwner};
+use aspen_base::net::certificate;
+use aspen_base::os::threads;
+use aspen_base::telemetry::Chain;
+use aspen_migration::migration::detect::facts::prior_data::NIGHTLY_BACKUPS;
 
 #[derive(Clone)]
 struct RunningNode {

@@ -12,16 +12,16 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, setfsuid};
 
-use crate::config::launch::Launch;
-use crate::config::{CREDENTIAL_STORES, DEFAULT_FILE, LoadedConfig};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::service::{PackagedService, drop_ins};
-use crate::ctl::host::steps::data::is_of_node;
-use crate::ctl::host::systemd::UnitFacts;
-use crate::ctl::host::upgrade::set_up::other_use_of;
-use crate::fs::durable::system_files::{self, FileOwner};
-use crate::fs::names::DataDir;
-use crate::fs::{durable, lock, privacy};
+use crate::error::CtlError;
+use crate::host::service::{PackagedService, drop_ins};
+use crate::host::steps::data::is_of_node;
+use crate::host::systemd::UnitFacts;
+use crate::host::upgrade::set_up::other_use_of;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::{CREDENTIAL_STORES, DEFAULT_FILE, LoadedConfig};
+use aspen_base::fs::durable::system_files::{self, FileOwner};
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, lock, privacy};
 
 const HERE: &str = ".";
 const MAX_VARIABLES_BYTES: u64 = 1 << 20;

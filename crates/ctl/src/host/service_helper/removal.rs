@@ -2,12 +2,12 @@
 //! it was before the installation.
 
 use super::restart::{is_forbidden, is_legacy, packaged_names};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::service::drop_ins;
-use crate::ctl::host::steps::FileStep;
-use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::ctl::output;
+use crate::error::CtlError;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::service::drop_ins;
+use crate::host::steps::FileStep;
+use crate::host::systemd::{UnitFacts, systemctl};
+use crate::output;
 
 pub(super) fn stop_nodes() -> Result<(), CtlError> {
     let host = HostFacts::read(None)?;

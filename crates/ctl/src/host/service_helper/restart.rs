@@ -8,17 +8,17 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::config::DEFAULT_FILE;
-use crate::config::unit_note::UnitNote;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::facts::programs::is_packaged_node;
-use crate::ctl::host::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
-use crate::ctl::host::systemd::{self, UnitFacts, systemctl, trial};
-use crate::ctl::output;
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::facts::programs::is_packaged_node;
+use crate::host::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, drop_ins};
+use crate::host::systemd::{self, UnitFacts, systemctl, trial};
+use crate::output;
+use aspen_base::config::DEFAULT_FILE;
+use aspen_base::config::unit_note::UnitNote;
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::os::exit::Exit;
 
 /// At the first installation, a failed unit belongs to another program, and stays stopped.
 pub(super) fn restart_nodes(is_first: bool) -> Result<(), CtlError> {

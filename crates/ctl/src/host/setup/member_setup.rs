@@ -3,37 +3,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::config::LoadedConfig;
-use crate::config::cluster_file::ClusterFile;
-use crate::config::rewrite::NewSetting;
-use crate::config::settings::Settings;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
-use crate::ctl::host::cluster::{credentials, host_of, http_of, listen_address};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{self, PackagedService};
-use crate::ctl::host::steps::FileStep;
-use crate::ctl::host::steps::files::InstalledFile;
-use crate::fs::durable::system_files::FileOwner;
+use crate::error::CtlError;
+use crate::host::cluster::certificates::{self, FoundCertificate};
+use crate::host::cluster::{credentials, host_of, http_of, listen_address};
+use crate::host::refusal::Refusal;
+use crate::host::service::{self, PackagedService};
+use crate::host::steps::FileStep;
+use crate::host::steps::files::InstalledFile;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::rewrite::NewSetting;
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::durable::system_files::FileOwner;
 
 /// The keys that a cluster file decides, apart from its secrets.
 const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
 /// What a member needs besides its id and its data.
-pub(in crate::ctl::host) struct MemberSetup {
-    pub(in crate::ctl::host) settings: Vec<NewSetting>,
+pub(in crate::host) struct MemberSetup {
+    pub(in crate::host) settings: Vec<NewSetting>,
     /// The secrets as variables, for a check of the settings before the credentials are written.
-    pub(in crate::ctl::host) variables: BTreeMap<String, String>,
-    pub(in crate::ctl::host) steps: Vec<FileStep>,
+    pub(in crate::host) variables: BTreeMap<String, String>,
+    pub(in crate::host) steps: Vec<FileStep>,
     /// What the file leaves unprotected.
-    pub(in crate::ctl::host) warning: Option<&'static str>,
+    pub(in crate::host) warning: Option<&'static str>,
     /// Whether the operator has installed the certificate, which then stays.
-    pub(in crate::ctl::host) has_own_certificate: bool,
+    pub(in crate::host) has_own_certificate: bool,
 }
 
 impl MemberSetup {
     /// For the member with the line `id`, whose API listens on `listen`. `present` are its settings so far.
-    pub(in crate::ctl::host) fn of(
+    pub(in crate::host) fn of(
         file: &ClusterFile,
         id: u64,
         listen: SocketAddr,
@@ -109,7 +109,7 @@ impl MemberSetup {
 }
 
 /// A variable or a flag of the service must not undo what the file says.
-pub(in crate::ctl::host) fn require_no_override(
+pub(in crate::host) fn require_no_override(
     loaded: &LoadedConfig,
     unit: &str,
 ) -> Result<(), Refusal> {
@@ -145,7 +145,7 @@ fn initial_members(file: &ClusterFile, present: Option<&Settings>) -> Vec<NewSet
     settings
 }
 
-pub(in crate::ctl::host) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
+pub(in crate::host) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
     let table = format!("cluster.initial_members.{id}");
     [
         NewSetting::text(&format!("{table}.peer"), &file.members[&id].peer),
@@ -154,10 +154,7 @@ pub(in crate::ctl::host) fn initial_member(file: &ClusterFile, id: u64) -> [NewS
 }
 
 /// Whether the API has a certificate in another file than the generated one, or in its place.
-pub(in crate::ctl::host) fn has_own_certificate(
-    settings: &Settings,
-    service: &PackagedService,
-) -> bool {
+pub(in crate::host) fn has_own_certificate(settings: &Settings, service: &PackagedService) -> bool {
     settings.http.tls().is_some_and(|(path, _)| {
         path != service.certificate_files().0
             || matches!(certificates::examine(path), FoundCertificate::OfOperator)
@@ -165,7 +162,7 @@ pub(in crate::ctl::host) fn has_own_certificate(
 }
 
 /// The key of the API, and a new certificate for `names`.
-pub(in crate::ctl::host) fn certificate_files(
+pub(in crate::host) fn certificate_files(
     file: &ClusterFile,
     names: BTreeSet<String>,
     service: &PackagedService,

@@ -1,15 +1,15 @@
 //! Turns the nightly backups on for a node that `upgrade` or `join` sets up. A package that was upgraded
 //! leaves the timer as it was, which may be disabled.
 
-use crate::config::legacy_unit;
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::steps::{FileStep, Step, UnitStep};
-use crate::ctl::host::systemd::UnitFacts;
+use crate::host::plan::Plan;
+use crate::host::steps::{FileStep, Step, UnitStep};
+use crate::host::systemd::UnitFacts;
+use aspen_base::config::legacy_unit;
 
 const TIMER: &str = "aspen-backup.timer";
 
 /// Appends the steps if `plan` sets a node up. A masked timer stays masked.
-pub(in crate::ctl::host) fn add_to(mut plan: Plan) -> Plan {
+pub(in crate::host) fn add_to(mut plan: Plan) -> Plan {
     let sets_node_up = |step: &Step| match step {
         Step::Unit(UnitStep::Enable { .. }) => true,
         Step::File(FileStep::Write { path, .. }) => path.ends_with(legacy_unit::DROP_IN),

@@ -2,37 +2,37 @@
 
 use std::path::PathBuf;
 
-use crate::config::LoadedConfig;
-use crate::config::launch::Launch;
-use crate::ctl::connection::client::{Client, STATUS};
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts, command_of};
-use crate::ctl::host::plan::{Plan, Undo};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{PackagedService, drop_ins};
-use crate::ctl::host::steps::{FileStep, Step, UnitStep, legacy_files};
-use crate::ctl::host::systemd::UnitFacts;
-use crate::ctl::output;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::summary::has_served;
-use crate::protocol::api::responses::Status;
+use crate::connection::client::{Client, STATUS};
+use crate::host::facts::nodes::{FoundNode, HostFacts, command_of};
+use crate::host::plan::{Plan, Undo};
+use crate::host::refusal::Refusal;
+use crate::host::service::{PackagedService, drop_ins};
+use crate::host::steps::{FileStep, Step, UnitStep, legacy_files};
+use crate::host::systemd::UnitFacts;
+use crate::output;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::protocol::api::responses::Status;
+use aspen_migration::migration::detect::summary::has_served;
 
 /// A packaged service, which need not have run.
-pub(in crate::ctl::host) struct OwnService {
-    pub(in crate::ctl::host) service: PackagedService,
-    pub(in crate::ctl::host) launch: Launch,
+pub(in crate::host) struct OwnService {
+    pub(in crate::host) service: PackagedService,
+    pub(in crate::host) launch: Launch,
     /// `None` if it has no configuration file yet.
-    pub(in crate::ctl::host) loaded: Option<LoadedConfig>,
+    pub(in crate::host) loaded: Option<LoadedConfig>,
     /// Whether its program runs. One that has failed, and waits for its restart, does not.
-    pub(in crate::ctl::host) is_up: bool,
+    pub(in crate::host) is_up: bool,
     /// The running units that its stop takes along.
-    pub(in crate::ctl::host) bound_units: Vec<String>,
+    pub(in crate::host) bound_units: Vec<String>,
     /// Whether a command that was interrupted keeps it from starting.
-    pub(in crate::ctl::host) is_guarded: bool,
+    pub(in crate::host) is_guarded: bool,
 }
 
 impl OwnService {
-    pub(in crate::ctl::host) fn of(
+    pub(in crate::host) fn of(
         service: PackagedService,
         facts: &HostFacts,
     ) -> Result<Self, Refusal> {
@@ -111,7 +111,7 @@ impl OwnService {
     }
 
     /// The service `unit`, or else the only one. `command` is for the advice if there are several.
-    pub(in crate::ctl::host) fn choose(
+    pub(in crate::host) fn choose(
         facts: &HostFacts,
         unit: Option<String>,
         command: &'static str,
@@ -133,7 +133,7 @@ impl OwnService {
     }
 
     /// The service whose node has this `id`.
-    pub(in crate::ctl::host) fn with_id(facts: &HostFacts, id: u64) -> Result<Self, Refusal> {
+    pub(in crate::host) fn with_id(facts: &HostFacts, id: u64) -> Result<Self, Refusal> {
         for service in Self::in_use(facts) {
             let own = Self::of(service, facts)?;
             if own
@@ -148,7 +148,7 @@ impl OwnService {
     }
 
     /// The packaged services that have run, or that are being set up.
-    pub(in crate::ctl::host) fn in_use(facts: &HostFacts) -> Vec<PackagedService> {
+    pub(in crate::host) fn in_use(facts: &HostFacts) -> Vec<PackagedService> {
         let is_in_use = |node: &&FoundNode| {
             let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
             // The packaged unit may lead to the same directory.
@@ -161,7 +161,7 @@ impl OwnService {
             .collect()
     }
 
-    pub(in crate::ctl::host) fn data_dir(&self) -> DataDir {
+    pub(in crate::host) fn data_dir(&self) -> DataDir {
         let configured = self
             .loaded
             .as_ref()
@@ -169,13 +169,13 @@ impl OwnService {
         DataDir::new(configured.unwrap_or_else(|| self.service.state_dir()))
     }
 
-    pub(in crate::ctl::host) fn config_file(&self) -> PathBuf {
+    pub(in crate::host) fn config_file(&self) -> PathBuf {
         let named = self.loaded.as_ref().and_then(|it| it.file.clone());
         named.unwrap_or_else(|| self.service.config_file())
     }
 
     /// What its node says of itself, if it runs.
-    pub(in crate::ctl::host) fn status(&self) -> Option<Status> {
+    pub(in crate::host) fn status(&self) -> Option<Status> {
         let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
         let client = Client::of_node(&loaded.settings).ok()?;
         client
@@ -184,7 +184,7 @@ impl OwnService {
     }
 
     /// Has the steps so far reversed if one fails, unless the node was down before them.
-    pub(in crate::ctl::host) fn undo_steps_so_far(&self, plan: &mut Plan) {
+    pub(in crate::host) fn undo_steps_so_far(&self, plan: &mut Plan) {
         if self.is_up && !self.is_guarded {
             let outcome = format!("{} runs again as it does now", self.service.unit());
             plan.undo_steps_so_far(Undo::Reverse, outcome);
@@ -192,12 +192,12 @@ impl OwnService {
     }
 
     /// No boot may start the node between these steps and those of [`Self::start_steps`].
-    pub(in crate::ctl::host) fn stop_steps(&self) -> [Step; 2] {
+    pub(in crate::host) fn stop_steps(&self) -> [Step; 2] {
         let unit = self.service.unit();
         [FileStep::guard(&unit).into(), UnitStep::Stop(unit).into()]
     }
 
-    pub(in crate::ctl::host) fn start_steps(&self) -> [Step; 3] {
+    pub(in crate::host) fn start_steps(&self) -> [Step; 3] {
         let unit = self.service.unit();
         [
             FileStep::remove_guard(&unit).into(),

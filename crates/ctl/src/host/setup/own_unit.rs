@@ -8,17 +8,17 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::keys_and_defaults::KEYS;
-use crate::config::legacy_unit::SERVICE_VARIABLE;
-use crate::config::unit_credentials::CredentialSource;
-use crate::config::unit_note::{self, UnitNote};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::read_text;
-use crate::ctl::host::service::drop_ins::{self, quoted};
-use crate::ctl::host::service::{PackagedService, SERVICE_USER};
-use crate::ctl::host::steps::FileStep;
-use crate::ctl::host::systemd::UnitFacts;
-use crate::fs::durable;
+use crate::error::CtlError;
+use crate::host::read_text;
+use crate::host::service::drop_ins::{self, quoted};
+use crate::host::service::{PackagedService, SERVICE_USER};
+use crate::host::steps::FileStep;
+use crate::host::systemd::UnitFacts;
+use aspen_base::config::keys_and_defaults::KEYS;
+use aspen_base::config::legacy_unit::SERVICE_VARIABLE;
+use aspen_base::config::unit_credentials::CredentialSource;
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::fs::durable;
 
 const HEADER: &str = "\
     # Written by aspenctl, so that this unit runs the program of the package aspen.\n\
@@ -44,11 +44,7 @@ const READ_ONLY: [&str; 3] = ["ProtectSystem", "ReadOnly", "DynamicUser"];
 const OWN_FILES: [&str; 2] = ["TemporaryFileSystem", "Root"];
 
 /// The text of the drop-in of `unit`.
-pub(in crate::ctl::host) fn drop_in(
-    unit: &UnitFacts,
-    note: &UnitNote,
-    own_lines: &[String],
-) -> String {
+pub(in crate::host) fn drop_in(unit: &UnitFacts, note: &UnitNote, own_lines: &[String]) -> String {
     let settings = drop_ins::settings_of_operator(unit);
     let service = PackagedService::with_config(Some(&note.service_config));
     let variable = format!("{SERVICE_VARIABLE}={}", note.service_config.display());
@@ -92,7 +88,7 @@ pub(in crate::ctl::host) fn drop_in(
 }
 
 /// The lines of the present drop-in that depend on the legacy node. `None` if `unit` has no drop-in.
-pub(in crate::ctl::host) fn own_lines(unit: &str) -> Option<Vec<String>> {
+pub(in crate::host) fn own_lines(unit: &str) -> Option<Vec<String>> {
     let files = drop_ins::own_unit_files(unit);
     let text = files.iter().find_map(|file| read_text(file))?;
     let lines = text.lines().skip_while(|line| *line != "[Service]").skip(1);
@@ -104,7 +100,7 @@ pub(in crate::ctl::host) fn own_lines(unit: &str) -> Option<Vec<String>> {
     Some(own.filter(|it| !is_common(it)).map(str::to_owned).collect())
 }
 
-pub(in crate::ctl::host) fn write_note(note: &UnitNote) -> FileStep {
+pub(in crate::host) fn write_note(note: &UnitNote) -> FileStep {
     let file = unit_note::file(&note.unit);
     let purpose = format!("Note the unit and its data in {}", file.display());
     let text = serde_json::to_string_pretty(note).unwrap_or_default();
@@ -120,7 +116,7 @@ struct SavedFile {
 }
 
 /// Copies the files of `unit`, because `systemctl revert` deletes them.
-pub(in crate::ctl::host) fn save_files(unit: &UnitFacts) -> Result<(), CtlError> {
+pub(in crate::host) fn save_files(unit: &UnitFacts) -> Result<(), CtlError> {
     let read = |path: &PathBuf| {
         Some(SavedFile {
             path: path.clone(),
@@ -143,7 +139,7 @@ pub(in crate::ctl::host) fn save_files(unit: &UnitFacts) -> Result<(), CtlError>
 }
 
 /// The steps that put back those saved files of `unit` which are gone.
-pub(in crate::ctl::host) fn put_files_back(unit: &str) -> Vec<FileStep> {
+pub(in crate::host) fn put_files_back(unit: &str) -> Vec<FileStep> {
     let text = read_text(&unit_note::saved_files(unit)).unwrap_or_default();
     let mut files: Vec<SavedFile> = serde_json::from_str(&text).unwrap_or_default();
     files.retain(|file| !durable::exists(&file.path));

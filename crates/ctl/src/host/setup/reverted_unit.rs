@@ -2,13 +2,13 @@
 //! that `systemctl revert` has deleted.
 
 use super::own_unit;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::plan::{FactSheet, Plan};
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::plan::{FactSheet, Plan};
 
 /// The machine with all files of `unit`, or of all units. `None` after a dry run that has found some missing.
-pub(in crate::ctl::host) fn read_host(
+pub(in crate::host) fn read_host(
     unit: Option<&String>,
     consent: &ConsentOptions,
     json: bool,

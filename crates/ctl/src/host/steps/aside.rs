@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::ctl::error::CtlError;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-pub(in crate::ctl::host) use crate::fs::names::SET_ASIDE;
+use crate::error::CtlError;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+pub(in crate::host) use aspen_base::fs::names::SET_ASIDE;
 
 /// The name of such a directory until all files are in it.
 pub(super) const SETTING_ASIDE: &str = "set-aside.unfinished";
 
-pub(in crate::ctl::host) fn is_setting_aside(dir: &DataDir) -> bool {
+pub(in crate::host) fn is_setting_aside(dir: &DataDir) -> bool {
     durable::exists(&dir.path().join(SETTING_ASIDE))
 }
 

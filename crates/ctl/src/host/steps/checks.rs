@@ -14,20 +14,20 @@ use nix::sched::{CloneFlags, setns};
 use super::aside::SET_ASIDE;
 use super::running::{POLL_INTERVAL, require_running, stop};
 use super::{FileStep, files};
-use crate::config::settings::Settings;
-use crate::ctl::commands::wait_migration;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::systemd::systemctl;
-use crate::ctl::host::time_stamp;
-use crate::ctl::output;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::migration::detect::summary::DataSummary;
-use crate::os::exit::Exit;
-use crate::protocol::api::responses::Page;
+use crate::commands::wait_migration;
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::discover_members::status_of;
+use crate::error::CtlError;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::systemd::systemctl;
+use crate::host::time_stamp;
+use crate::output;
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::os::exit::Exit;
+use aspen_base::protocol::api::responses::Page;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 /// How long a node whose unit does not wait for it may take to open its files and its port.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node of this release, as a plan leaves it.
 #[derive(Debug)]
-pub(in crate::ctl::host) struct ExpectedNode {
+pub(in crate::host) struct ExpectedNode {
     pub(crate) unit: String,
     pub(crate) settings: Settings,
     /// With it, the node must serve from SQLite.
@@ -46,7 +46,7 @@ pub(in crate::ctl::host) struct ExpectedNode {
 /// Clients may write before the check, so the number of keys proves nothing. The node itself has
 /// compared each row of its copy.
 #[derive(Debug, Default)]
-pub(in crate::ctl::host) struct ExpectedData {
+pub(in crate::host) struct ExpectedData {
     /// It has applied at least this entry.
     pub(crate) applied: Option<u64>,
     pub(crate) has_keys: bool,

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use super::aside::{SET_ASIDE, SETTING_ASIDE, files_in};
 use super::{exchange, files, legacy_files};
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::commands::restore;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::ctl::host::{service, time_stamp};
-use crate::ctl::progress::Steps;
-use crate::fs::durable;
-use crate::fs::durable::system_files::{self, FileOwner};
-use crate::fs::lock::LockedDir;
-use crate::fs::names::{self, DataDir};
-use crate::migration::progress::Control;
-use crate::recovery::rebuild::Rebuild;
+use crate::commands::restore;
+use crate::error::CtlError;
+use crate::host::upgrade_record::UpgradeRecord;
+use crate::host::{service, time_stamp};
+use crate::progress::Steps;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::fs::durable;
+use aspen_base::fs::durable::system_files::{self, FileOwner};
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_migration::migration::progress::Control;
+use aspen_node::recovery::rebuild::Rebuild;
 
 /// A change of a data directory.
 #[derive(Debug)]
-pub(in crate::ctl::host) enum DataStep {
+pub(in crate::host) enum DataStep {
     /// Changes the owner of the directory, and of the node's files in it.
     Give {
         dir: DataDir,
@@ -192,7 +192,7 @@ impl fmt::Display for DataStep {
     }
 }
 
-pub(in crate::ctl::host) fn is_of_node(name: &str) -> bool {
+pub(in crate::host) fn is_of_node(name: &str) -> bool {
     names::is_data_file(name) || [names::LOCK, names::LEGACY_METADATA].contains(&name)
 }
 
@@ -208,7 +208,7 @@ fn give(dir: &DataDir, dir_owner: FileOwner, file_owner: FileOwner) -> Result<()
 }
 
 /// Whether [`set_aside`] moves the file of this name. A backup stays: it may be what is restored.
-pub(in crate::ctl::host) fn is_replaced(name: &str) -> bool {
+pub(in crate::host) fn is_replaced(name: &str) -> bool {
     names::is_data_file(name) && !name.contains(names::BACKUP_INFIX)
 }
 
@@ -217,7 +217,7 @@ fn set_aside(dir: &DataDir, name: &str) -> Result<(), CtlError> {
         return Ok(());
     }
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    let unused = crate::store::require_unused(&dir.sqlite());
+    let unused = aspen_node::store::require_unused(&dir.sqlite());
     unused.map_err(|error| CtlError::Precondition(error.to_string()))?;
     let work = dir.path().join(SETTING_ASIDE);
     for file in files_in(dir.path(), is_replaced)? {
@@ -253,7 +253,7 @@ fn create(dir: &DataDir) -> Result<(), CtlError> {
 
 fn assign_cluster(dir: &DataDir, node_id: u64, cluster_id: &str) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    Ok(crate::recovery::new_cluster::assign_cluster(
+    Ok(aspen_node::recovery::new_cluster::assign_cluster(
         &dir.raft_log(),
         node_id,
         cluster_id,

@@ -24,17 +24,17 @@ use serde::{Deserialize, Serialize};
 
 use super::transfer::{self, StoppedMember};
 use super::{FileStep, legacy_files};
-use crate::config::cluster_file::ClusterFile;
-use crate::config::values::Protection;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::credentials::{self, Credential};
-use crate::ctl::host::cluster::listen_address;
-use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
-use crate::ctl::host::wait::NOTICE_DELAY;
-use crate::ctl::output;
-use crate::fs::names::DataDir;
-use crate::os::threads::{self, set_on_drop};
-use crate::raft::PeerTls;
+use crate::error::CtlError;
+use crate::host::cluster::credentials::{self, Credential};
+use crate::host::cluster::listen_address;
+use crate::host::upgrade_record::{MemberRecord, UpgradeRecord};
+use crate::host::wait::NOTICE_DELAY;
+use crate::output;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::values::Protection;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::threads::{self, set_on_drop};
+use aspen_node::raft::PeerTls;
 
 /// For each read and write. The receiver of a large file syncs it before it reads on.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);

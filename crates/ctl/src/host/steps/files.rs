@@ -4,20 +4,20 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::config::rewrite::{self, NewSetting};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::certificates::{self, FoundCertificate};
-use crate::ctl::host::read_text;
-use crate::ctl::host::service::backend_choice::with_sqlite;
-use crate::ctl::host::service::drop_ins;
-use crate::ctl::host::upgrade_record::{DisplacedFile, UpgradeRecord};
-use crate::fs::durable;
-use crate::fs::durable::system_files::{self, FileOwner};
-use crate::fs::names::with_suffix;
+use crate::error::CtlError;
+use crate::host::cluster::certificates::{self, FoundCertificate};
+use crate::host::read_text;
+use crate::host::service::backend_choice::with_sqlite;
+use crate::host::service::drop_ins;
+use crate::host::upgrade_record::{DisplacedFile, UpgradeRecord};
+use aspen_base::config::rewrite::{self, NewSetting};
+use aspen_base::fs::durable;
+use aspen_base::fs::durable::system_files::{self, FileOwner};
+use aspen_base::fs::names::with_suffix;
 
 /// A change of a file outside the data directory.
 #[derive(Debug)]
-pub(in crate::ctl::host) enum FileStep {
+pub(in crate::host) enum FileStep {
     /// Makes or replaces a file that the command owns.
     Write {
         path: PathBuf,
@@ -195,7 +195,7 @@ impl fmt::Display for FileStep {
 }
 
 /// A file with its content, which may be a secret.
-pub(in crate::ctl::host) struct InstalledFile {
+pub(in crate::host) struct InstalledFile {
     pub(crate) path: PathBuf,
     pub(crate) content: Vec<u8>,
     pub(crate) mode: u32,

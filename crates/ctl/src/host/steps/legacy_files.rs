@@ -16,32 +16,32 @@ use serde::de::IgnoredAny;
 
 use super::aside::{SET_ASIDE, files_in};
 use super::{files, running};
-use crate::config::cluster_file::ClusterFile;
-use crate::config::launch::Launch;
-use crate::config::rewrite::{NewSetting, with_settings};
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::file::random_secret;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::NODE_PROGRAM;
-use crate::ctl::host::systemd::{self, UnitFacts};
-use crate::ctl::host::time_stamp;
-use crate::ctl::progress::Steps;
-use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::durable::system_files;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::{self, DataDir};
-use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, convert_with};
-use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::detect::summary::DataSummary;
-use crate::migration::history::RunInfo;
-use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
-use crate::migration::progress::{Control, NoObserver};
-use crate::model::raft_metadata::Membership;
-use crate::os::exit::Exit;
-use crate::rows::kind::FileKind;
+use crate::connection::client::{Client, HttpRequest};
+use crate::error::CtlError;
+use crate::host::cluster::file::random_secret;
+use crate::host::refusal::Refusal;
+use crate::host::service::NODE_PROGRAM;
+use crate::host::systemd::{self, UnitFacts};
+use crate::host::time_stamp;
+use crate::progress::Steps;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::rewrite::{NewSetting, with_settings};
+use aspen_base::fs::durable;
+use aspen_base::fs::durable::system_files;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::model::raft_metadata::Membership;
+use aspen_base::os::exit::Exit;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::MigrationError;
+use aspen_migration::migration::convert::{Conversion, convert_with};
+use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::migration::history::RunInfo;
+use aspen_migration::migration::legacy::rollback_to_legacy::{self, CheckedLog};
+use aspen_migration::migration::progress::{Control, NoObserver};
+use aspen_migration::rows::kind::FileKind;
 
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 const WORK: &str = "rollback-unfinished";
@@ -52,17 +52,17 @@ const CATCH_UP_CONFIG: &str = "/run/aspenctl-catch-up.toml";
 
 /// Whether `dir` has the two files of a legacy node on SQLite, and no others. That backend loses nothing
 /// at a start.
-pub(in crate::ctl::host) fn suits_legacy_node(dir: &DataDir) -> bool {
+pub(in crate::host) fn suits_legacy_node(dir: &DataDir) -> bool {
     let has = |path: PathBuf| durable::exists(&path);
     has(dir.sqlite()) && has(dir.legacy_sqlite_log()) && !has(dir.redb()) && !has(dir.raft_log())
 }
 
 /// Whether a swap is due or half done. No node may start on `dir` then.
-pub(in crate::ctl::host) fn is_swapping(dir: &DataDir) -> bool {
+pub(in crate::host) fn is_swapping(dir: &DataDir) -> bool {
     has_begun_to_swap(dir) || durable::exists(&staging_dir(dir).sqlite())
 }
 
-pub(in crate::ctl::host) fn has_begun_to_swap(dir: &DataDir) -> bool {
+pub(in crate::host) fn has_begun_to_swap(dir: &DataDir) -> bool {
     let names = durable::list(&dir.path().join(WORK)).unwrap_or_default();
     names.iter().any(|name| name != NEW)
 }
@@ -113,7 +113,7 @@ pub(super) fn convert_for_members(dir: &DataDir, file: &ClusterFile) -> Result<(
 
 /// For each member, the id of the legacy node on its machine. `file` is the one of the upgrade; a member
 /// that was replaced since has another id, at the same address.
-pub(in crate::ctl::host) fn legacy_ids(
+pub(in crate::host) fn legacy_ids(
     membership: &Membership,
     file: &ClusterFile,
 ) -> BTreeMap<u64, u64> {
@@ -212,7 +212,7 @@ fn catch_up(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
 }
 
 /// Whether a command that was killed may have left the node of [`catch_up`] running.
-pub(in crate::ctl::host) fn is_catching_up() -> bool {
+pub(in crate::host) fn is_catching_up() -> bool {
     durable::exists(Path::new(CATCH_UP_CONFIG))
 }
 

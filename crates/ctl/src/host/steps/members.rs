@@ -3,18 +3,18 @@
 use std::fmt;
 
 use super::running::require_running;
-use crate::config::settings::Settings;
-use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::remote::RemoteHosts;
-use crate::ctl::host::wait::for_members;
-use crate::protocol::api::requests::Role;
+use crate::connection::client::Client;
+use crate::connection::discover_members::status_of;
+use crate::error::CtlError;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::remote::RemoteHosts;
+use crate::host::wait::for_members;
+use aspen_base::config::settings::Settings;
+use aspen_base::protocol::api::requests::Role;
 
 /// A request to the cluster, or to the machines of its members.
 #[derive(Debug)]
-pub(in crate::ctl::host) enum ClusterStep {
+pub(in crate::host) enum ClusterStep {
     /// Has the cluster store the peer address of each line.
     StoreAddresses(ClusterAccess),
     /// Waits until the cluster has a leader, and has it remove the member `id`.

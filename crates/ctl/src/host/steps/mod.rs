@@ -26,7 +26,7 @@ pub(super) use self::members::ClusterStep;
 pub(super) use self::reload::{ExpectedCredentials, serves_other_certificate};
 pub(super) use self::units::UnitStep;
 use super::service::drop_ins;
-use crate::ctl::error::CtlError;
+use crate::error::CtlError;
 
 /// One change, or a wait for its effect.
 #[derive(Debug)]

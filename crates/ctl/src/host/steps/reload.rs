@@ -4,20 +4,20 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::running::POLL_INTERVAL;
-use crate::config::LoadedConfig;
-use crate::config::settings::Settings;
-use crate::config::values::Secret;
-use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::connection::endpoints::local_address;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::credentials::{
+use crate::connection::client::{Client, HttpRequest};
+use crate::connection::discover_members::status_of;
+use crate::connection::endpoints::local_address;
+use crate::error::CtlError;
+use crate::host::cluster::credentials::{
     Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::host::service::{PackagedService, credentials, environment};
-use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::ctl::host::wait::{MEMBERS_TIMEOUT, wait_for};
-use crate::os::exit::Exit;
+use crate::host::service::{PackagedService, credentials, environment};
+use crate::host::systemd::{UnitFacts, systemctl};
+use crate::host::wait::{MEMBERS_TIMEOUT, wait_for};
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Secret;
+use aspen_base::os::exit::Exit;
 
 /// `systemctl reload` only sends a signal, and does not wait for the node.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,7 +55,7 @@ pub(super) fn reload_certificate(service: &PackagedService) -> Result<(), CtlErr
 }
 
 /// Whether a running node may not have loaded the certificate in its file.
-pub(in crate::ctl::host) fn serves_other_certificate(service: &PackagedService) -> bool {
+pub(in crate::host) fn serves_other_certificate(service: &PackagedService) -> bool {
     if !UnitFacts::of(&service.unit()).is_ok_and(|unit| unit.is_up() && unit.reports_readiness) {
         return false;
     }
@@ -81,7 +81,7 @@ pub(in crate::ctl::host) fn serves_other_certificate(service: &PackagedService) 
 
 /// The tokens, the secret and the certificate that a node must have.
 #[derive(Debug)]
-pub(in crate::ctl::host) struct ExpectedCredentials {
+pub(in crate::host) struct ExpectedCredentials {
     pub(crate) unit: String,
     pub(crate) settings: Settings,
     /// Its settings before the command. It must refuse the credentials that only these have.
@@ -108,7 +108,7 @@ impl ExpectedCredentials {
         }
     }
 
-    pub(in crate::ctl::host) fn check(&self) -> Result<(), CtlError> {
+    pub(in crate::host) fn check(&self) -> Result<(), CtlError> {
         // This client takes only the certificate that is in the node's file now.
         let client = Client::of_node(&self.settings)?;
         let status = status_of(&client, &client.endpoints()[0])?;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::ctl::error::CtlError;
-use crate::ctl::host::systemd::{UnitFacts, systemctl};
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::host::systemd::{UnitFacts, systemctl};
+use aspen_base::os::exit::Exit;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{aside, files, legacy_files};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::migration::detect::summary::DataSummary;
-use crate::redb::tables::FileRole;
+use crate::error::CtlError;
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_migration::redb::tables::FileRole;
 
 /// How far a stopped member has come.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -10,17 +10,17 @@ use std::time::Instant;
 use super::checks::{self, ExpectedNode};
 use super::reload::{ExpectedCredentials, reload, reload_certificate};
 use super::running::{POLL_INTERVAL, failure_of, stop};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::service::{LOCAL_UNITS, PackagedService};
-use crate::ctl::host::systemd::{self, UnitFacts, systemctl};
-use crate::ctl::host::wait::NOTICE_DELAY;
-use crate::ctl::{output, progress};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
+use crate::error::CtlError;
+use crate::host::service::{LOCAL_UNITS, PackagedService};
+use crate::host::systemd::{self, UnitFacts, systemctl};
+use crate::host::wait::NOTICE_DELAY;
+use crate::{output, progress};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
 
 /// A command to systemd, or a wait for the node of a unit.
 #[derive(Debug)]
-pub(in crate::ctl::host) enum UnitStep {
+pub(in crate::host) enum UnitStep {
     /// Enables a unit, and has these units want it even if its `[Install]` section does not say so.
     Enable {
         unit: String,

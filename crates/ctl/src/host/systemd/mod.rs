@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use nix::unistd::User;
 
-pub(super) use crate::config::unit_file;
-use crate::config::unit_file::UnitSettings;
-use crate::ctl::error::CtlError;
-use crate::fs::durable::{self, system_files::FileOwner};
+use crate::error::CtlError;
+pub(super) use aspen_base::config::unit_file;
+use aspen_base::config::unit_file::UnitSettings;
+use aspen_base::fs::durable::{self, system_files::FileOwner};
 
 const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,ControlGroup,User,WorkingDirectory,ExecStart,Environment,EnvironmentFiles,UnsetEnvironment,\
@@ -278,7 +278,7 @@ fn journal(filters: &[&str], priority: &str) -> Option<String> {
 
 /// Whether systemd manages this machine.
 pub(super) fn is_running() -> bool {
-    crate::os::own_unit::has_systemd()
+    aspen_base::os::own_unit::has_systemd()
 }
 
 /// The names of all services that are loaded or have a file, apart from templates, trial units and

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::query;
-use crate::ctl::error::CtlError;
+use crate::error::CtlError;
 
 const PROPERTIES: &str = "Id,Requires,Requisite,Wants,BindsTo,PartOf,Upholds,Conflicts,Before,After,\
     PropagatesStopTo,StopPropagatedFrom,RequiresMountsFor,WantedBy,RequiredBy,UpheldBy,RequisiteOf,\
@@ -11,7 +11,7 @@ const PROPERTIES: &str = "Id,Requires,Requisite,Wants,BindsTo,PartOf,Upholds,Con
 
 /// The words of each of a unit's [`PROPERTIES`].
 #[derive(Debug, Default)]
-pub(in crate::ctl::host) struct Relations(BTreeMap<String, Vec<String>>);
+pub(in crate::host) struct Relations(BTreeMap<String, Vec<String>>);
 
 impl Relations {
     pub(crate) fn of_all(units: &BTreeSet<String>) -> Result<Vec<Self>, CtlError> {
@@ -47,7 +47,7 @@ impl Relations {
 }
 
 /// `units`, and all that are ordered before them other than through the `ignored` ones.
-pub(in crate::ctl::host) fn with_all_earlier(
+pub(in crate::host) fn with_all_earlier(
     mut units: BTreeSet<String>,
     ignored: &[&str],
 ) -> Result<BTreeSet<String>, CtlError> {

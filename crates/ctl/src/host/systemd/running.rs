@@ -2,12 +2,12 @@
 
 use procfs::process::{FDTarget, Process};
 
-use crate::config::launch::Launch;
-use crate::ctl::host::read_text;
-use crate::fs::names;
+use crate::host::read_text;
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::names;
 
 /// That of the node in this control group. The group's main process may be a wrapper.
-pub(in crate::ctl::host) fn launch_in(group: &str) -> Option<Launch> {
+pub(in crate::host) fn launch_in(group: &str) -> Option<Launch> {
     let members = read_text(format!("/sys/fs/cgroup{group}/cgroup.procs").as_ref())?;
     let mut processes = members
         .lines()
@@ -20,7 +20,7 @@ pub(in crate::ctl::host) fn launch_in(group: &str) -> Option<Launch> {
     launch_of(&node)
 }
 
-pub(in crate::ctl::host) fn launch_of(process: &Process) -> Option<Launch> {
+pub(in crate::host) fn launch_of(process: &Process) -> Option<Launch> {
     let variables = process.environ().ok()?.into_iter();
     let variables =
         variables.map(|(name, value)| (name.display().to_string(), value.display().to_string()));

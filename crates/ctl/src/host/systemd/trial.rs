@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::{UnitFacts, journal, systemctl};
-use crate::config::launch::Launch;
-use crate::config::unit_file::{Directive, UnitSettings};
-use crate::fs::durable::{self, system_files};
-use crate::telemetry::Chain;
+use aspen_base::config::launch::Launch;
+use aspen_base::config::unit_file::{Directive, UnitSettings};
+use aspen_base::fs::durable::{self, system_files};
+use aspen_base::telemetry::Chain;
 
 /// How the names of trial units begin.
 pub(super) const PREFIX: &str = "aspenctl-trial-";
@@ -56,10 +56,7 @@ const OUTSIDE_SANDBOX: [&str; 13] = [
 
 /// The command line and the variables with which systemd would start `unit`, if it had these `settings`.
 /// The error says why it could not start.
-pub(in crate::ctl::host) fn launch_of(
-    unit: &str,
-    settings: &UnitSettings,
-) -> Result<Launch, String> {
+pub(in crate::host) fn launch_of(unit: &str, settings: &UnitSettings) -> Result<Launch, String> {
     let command = settings
         .last("ExecStart")
         .ok_or("it has no ExecStart=")?
@@ -117,10 +114,7 @@ fn directory_variables(unit: &str, settings: &UnitSettings) -> Vec<String> {
 
 /// What `program --check-config` prints with the command line, variables, credentials and sandbox of
 /// `unit`. The error says why a start would fail. Nothing is checked if the unit starts another program.
-pub(in crate::ctl::host) fn check_config(
-    unit: &UnitFacts,
-    program: &str,
-) -> Result<String, String> {
+pub(in crate::host) fn check_config(unit: &UnitFacts, program: &str) -> Result<String, String> {
     let mut settings = unit.settings();
     let Some(command) = settings.last("ExecStart") else {
         return Ok(String::new());
@@ -158,7 +152,7 @@ fn runs(unit: &UnitFacts, program: &str) -> bool {
 
 /// Runs a command with the user, the sandbox and the limits that `settings` give to `unit`. `more` are
 /// further lines of `[Service]`, with the command's `ExecStart=`.
-pub(in crate::ctl::host) fn run_in_sandbox(
+pub(in crate::host) fn run_in_sandbox(
     unit: &str,
     settings: &UnitSettings,
     more: &[String],
@@ -179,7 +173,7 @@ fn sandbox(unit: &str, settings: &UnitSettings) -> Vec<String> {
 }
 
 /// Whether a program in that sandbox reaches systemd. If not, a start with `Type=notify` never ends.
-pub(in crate::ctl::host) fn can_report_readiness(unit: &str, settings: &UnitSettings) -> bool {
+pub(in crate::host) fn can_report_readiness(unit: &str, settings: &UnitSettings) -> bool {
     let lines = [
         "WorkingDirectory=/",
         "NotifyAccess=all",

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::UnitFacts;
 use super::unit_file::UnitSettings;
-use crate::fs::durable;
-use crate::os::own_unit::HOMES;
-use crate::protocol::advice::show_home;
+use aspen_base::fs::durable;
+use aspen_base::os::own_unit::HOMES;
+use aspen_base::protocol::advice::show_home;
 
 /// A start fails if a path in one of these is missing, unless `-` precedes it.
 const NEEDED_BY: [&str; 7] = [
@@ -20,14 +20,14 @@ const NEEDED_BY: [&str; 7] = [
 ];
 
 /// A path, and the setting and the file that name it.
-pub(in crate::ctl::host) struct NamedPath {
-    pub(in crate::ctl::host) path: PathBuf,
+pub(in crate::host) struct NamedPath {
+    pub(in crate::host) path: PathBuf,
     setting: String,
     file: PathBuf,
 }
 
 impl NamedPath {
-    pub(in crate::ctl::host) fn describe_missing(&self) -> String {
+    pub(in crate::host) fn describe_missing(&self) -> String {
         format!(
             "{} does not exist, but {}= in {} needs it. If it is on another disk, mount that disk. \
              Otherwise create it, or correct that file and run `systemctl daemon-reload`.",
@@ -72,7 +72,7 @@ fn named_paths(unit: &UnitFacts) -> Vec<NamedPath> {
 }
 
 /// Each missing path once. Only root can tell.
-pub(in crate::ctl::host) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
+pub(in crate::host) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
     let mut paths = named_paths(unit);
     paths.retain(|named| durable::resolved_dir(&named.path).is_err());
     paths.sort_by(|a, b| a.path.cmp(&b.path));
@@ -81,7 +81,7 @@ pub(in crate::ctl::host) fn missing(unit: &UnitFacts) -> Vec<NamedPath> {
 }
 
 /// Explains why the sandbox of `unit` hides its data directory `dir`, if it does.
-pub(in crate::ctl::host) fn describe_hidden(unit: &UnitFacts, dir: &Path) -> Option<String> {
+pub(in crate::host) fn describe_hidden(unit: &UnitFacts, dir: &Path) -> Option<String> {
     let dir = durable::resolved_dir(dir).ok()?;
     let is_below = |places: &[&str]| places.iter().any(|place| dir.starts_with(place));
     let is_bound = named_paths(unit)

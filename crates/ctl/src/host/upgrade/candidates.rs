@@ -5,16 +5,16 @@ use serde_json::json;
 use super::member::MemberUpgradeFacts;
 use super::stage::{is_disturbed, require_usable_config};
 use super::{legacy_node, set_up, to_sqlite};
-use crate::config::values::Backend;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins;
-use crate::ctl::host::systemd::UnitFacts;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::{durable, shell_quote};
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::plan::Plan;
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins;
+use crate::host::systemd::UnitFacts;
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::os::exit::Exit;
 
 /// A node that is not yet where an upgrade leads.
 pub(super) enum Upgradable<'a> {

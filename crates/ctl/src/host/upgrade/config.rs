@@ -4,26 +4,26 @@ use std::path::{Path, PathBuf};
 
 use super::sandbox::has_legacy_logs;
 use super::stage::{UpgradeStage, is_lost};
-use crate::config::launch::Launch;
-use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::translate::{self, Translation};
-use crate::config::unit_credentials::CredentialSource;
-use crate::config::{ConfigError, LoadedConfig};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::file::random_secret;
-use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::facts::nodes::FoundNode;
-use crate::ctl::host::plan::summary::modified;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins::settings_of_operator;
-use crate::ctl::host::service::{PACKAGED_CONFIG, PackagedService, owner};
-use crate::ctl::host::setup::member_setup::{MemberSetup, require_no_override};
-use crate::ctl::host::steps::{FileStep, legacy_files};
-use crate::ctl::host::upgrade_record::{SERVICE_SUFFIX, UpgradeRecord};
-use crate::fs::durable;
-use crate::fs::names::{DataDir, with_suffix};
-use crate::http::ListenerAccess;
-use crate::telemetry::Chain;
+use crate::error::CtlError;
+use crate::host::cluster::file::random_secret;
+use crate::host::facts::files::FileListing;
+use crate::host::facts::nodes::FoundNode;
+use crate::host::plan::summary::modified;
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins::settings_of_operator;
+use crate::host::service::{PACKAGED_CONFIG, PackagedService, owner};
+use crate::host::setup::member_setup::{MemberSetup, require_no_override};
+use crate::host::steps::{FileStep, legacy_files};
+use crate::host::upgrade_record::{SERVICE_SUFFIX, UpgradeRecord};
+use aspen_base::config::launch::Launch;
+use aspen_base::config::rewrite::{self, NewSetting, with_settings};
+use aspen_base::config::translate::{self, Translation};
+use aspen_base::config::unit_credentials::CredentialSource;
+use aspen_base::config::{ConfigError, LoadedConfig};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{DataDir, with_suffix};
+use aspen_base::telemetry::Chain;
+use aspen_node::http::ListenerAccess;
 
 /// The service's configuration after the upgrade.
 pub(super) struct ServiceConfig {

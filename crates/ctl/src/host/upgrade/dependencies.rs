@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::ctl::error::CtlError;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::systemd::relations::{Relations, with_all_earlier};
-use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings, unescaped};
-use crate::ctl::host::upgrade_record::UpgradeRecord;
+use crate::error::CtlError;
+use crate::host::refusal::Refusal;
+use crate::host::systemd::relations::{Relations, with_all_earlier};
+use crate::host::systemd::unit_file::{Directive, UnitSettings, unescaped};
+use crate::host::upgrade_record::UpgradeRecord;
 
 /// Each setting of `[Unit]`, the properties that it stands for, and the units that any service has there.
 const ORDER_AND_NEEDS: [(&str, &str, &str); 11] = [
@@ -138,7 +138,7 @@ fn unit_in_cycle(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::host::samples;
+    use crate::host::samples;
 
     #[test]
     fn both_directions_are_carried_over_without_what_any_service_has() {

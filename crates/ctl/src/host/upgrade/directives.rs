@@ -7,7 +7,7 @@
 
 use std::net::IpAddr;
 
-use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
+use crate::host::systemd::unit_file::{Directive, UnitSettings};
 
 /// These name paths, or a unit by `%n`, so their text counts. systemd is asked for all other dependencies.
 const CARRIED_DEPENDENCIES: &str = "RequiresMountsFor WantsMountsFor OnFailure";
@@ -78,9 +78,9 @@ enum Outcome {
 
 /// The settings of a legacy unit, without the harmless ones.
 #[derive(Debug, Default)]
-pub(in crate::ctl::host) struct SortedDirectives {
+pub(in crate::host) struct SortedDirectives {
     /// As the packaged service must have them.
-    pub(in crate::ctl::host) carried_over: Vec<Directive>,
+    pub(in crate::host) carried_over: Vec<Directive>,
     pub(super) named: Vec<Directive>,
     pub(super) refused: Vec<Directive>,
 }
@@ -90,7 +90,7 @@ fn is_in(list: &str, name: &str) -> bool {
 }
 
 /// `listen` is the address of the node's API.
-pub(in crate::ctl::host) fn sort(
+pub(in crate::host) fn sort(
     unit: &str,
     settings: &UnitSettings,
     listen: IpAddr,

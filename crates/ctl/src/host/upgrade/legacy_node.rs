@@ -5,20 +5,20 @@ use std::path::Path;
 
 use super::stage::{UpgradeStage, has_former_config_again, has_legacy_unit_again, is_lost};
 use super::{config, dependencies, running_node, service_choice, set_up};
-use crate::config::ConfigError;
-use crate::config::legacy::LegacySettings;
-use crate::config::translate::Translation;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins::{self, for_instance};
-use crate::ctl::host::service::{LOCAL_UNITS, PackagedService, owner};
-use crate::ctl::host::time_stamp;
-use crate::ctl::host::upgrade_record::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeRecord};
-use crate::fs::durable::{self, system_files::FileOwner};
-use crate::fs::names::DataDir;
-use crate::migration::detect::standalone;
-use crate::migration::detect::summary::has_served;
+use crate::error::CtlError;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins::{self, for_instance};
+use crate::host::service::{LOCAL_UNITS, PackagedService, owner};
+use crate::host::time_stamp;
+use crate::host::upgrade_record::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeRecord};
+use aspen_base::config::ConfigError;
+use aspen_base::config::legacy::LegacySettings;
+use aspen_base::config::translate::Translation;
+use aspen_base::fs::durable::{self, system_files::FileOwner};
+use aspen_base::fs::names::DataDir;
+use aspen_migration::migration::detect::standalone;
+use aspen_migration::migration::detect::summary::has_served;
 
 /// A record, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {

@@ -8,20 +8,20 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Settings;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::{is_local, listen_address, port_of, with_port};
-use crate::ctl::host::plan::FactSheet;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::steps::{ClusterStep, DataStep, Step};
-use crate::ctl::host::upgrade_record::{MemberRecord, UpgradeRecord};
-use crate::fs::names::DataDir;
-use crate::migration::detect::standalone::SourceOverrides;
-use crate::migration::detect::summary::DataSummary;
-use crate::model::raft_metadata::Membership;
-use crate::protocol::api::requests::Role;
+use crate::error::CtlError;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::{is_local, listen_address, port_of, with_port};
+use crate::host::plan::FactSheet;
+use crate::host::refusal::Refusal;
+use crate::host::steps::{ClusterStep, DataStep, Step};
+use crate::host::upgrade_record::{MemberRecord, UpgradeRecord};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::raft_metadata::Membership;
+use aspen_base::protocol::api::requests::Role;
+use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 /// What a member reports to `--via`. One that has no legacy node reports at most its port.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -61,12 +61,12 @@ use super::setup::reverted_unit;
 use super::steps::Step;
 use super::systemd::UnitFacts;
 use super::upgrade_record::UpgradeRecord;
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::output;
-use crate::fs::names::DataDir;
-use crate::input::path::visible_path;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::output;
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::fs::names::DataDir;
+use aspen_base::input::path::visible_path;
 
 /// Options of `aspenctl upgrade`.
 #[derive(Args, Debug)]

@@ -14,19 +14,19 @@ use super::config::ConfigOrigin;
 use super::facts::{NETWORK, UpgradeFacts};
 use super::member;
 use super::stage::UpgradeStage;
-use crate::config::unit_note;
-use crate::config::values::MigrationMode;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::HostFacts;
-use crate::ctl::host::facts::programs::kept_name;
-use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::rollback;
-use crate::ctl::host::service::{NODE_PROGRAM, SERVICE_USER, drop_ins};
-use crate::ctl::host::setup::own_unit;
-use crate::ctl::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
-use crate::ctl::host::upgrade_record::{DisplacedFile, KeptUnit, UpgradeRecord};
-use crate::fs::names::{DataDir, parent};
+use crate::error::CtlError;
+use crate::host::facts::nodes::HostFacts;
+use crate::host::facts::programs::kept_name;
+use crate::host::plan::{FactSheet, Plan, Undo, figures};
+use crate::host::refusal::Refusal;
+use crate::host::rollback;
+use crate::host::service::{NODE_PROGRAM, SERVICE_USER, drop_ins};
+use crate::host::setup::own_unit;
+use crate::host::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
+use crate::host::upgrade_record::{DisplacedFile, KeptUnit, UpgradeRecord};
+use aspen_base::config::unit_note;
+use aspen_base::config::values::MigrationMode;
+use aspen_base::fs::names::{DataDir, parent};
 
 /// If `stores_address`, a member waits for the others, to have its peer address stored.
 pub(super) fn plan(

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::member::MemberUpgradeFacts;
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::consent::ConsentOptions;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::access::ClusterAccess;
-use crate::ctl::host::cluster::remote::{MemberReports, RemoteHosts};
-use crate::ctl::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
-use crate::ctl::host::plan::{Plan, Undo};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::rollback;
-use crate::ctl::host::steps::{ClusterStep, Step};
-use crate::os::exit::Exit;
+use crate::consent::ConsentOptions;
+use crate::error::CtlError;
+use crate::host::cluster::access::ClusterAccess;
+use crate::host::cluster::remote::{MemberReports, RemoteHosts};
+use crate::host::plan::reports::{self, has_steps, members_with, plan_of, remote_step};
+use crate::host::plan::{Plan, Undo};
+use crate::host::refusal::Refusal;
+use crate::host::rollback;
+use crate::host::steps::{ClusterStep, Step};
+use aspen_base::config::cluster_file::ClusterFile;
+use aspen_base::os::exit::Exit;
 
 pub(super) fn run_on_all(
     template: &str,
@@ -144,8 +144,8 @@ fn require_fitting_members(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ctl::host::plan::step_names::{names, undone};
-    use crate::ctl::host::samples;
+    use crate::host::plan::step_names::{names, undone};
+    use crate::host::samples;
 
     type Change = fn(&mut [MemberUpgradeFacts; 3]);
 

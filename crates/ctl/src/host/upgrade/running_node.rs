@@ -9,17 +9,17 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::config::ConfigError;
-use crate::config::translate::Translation;
-use crate::ctl::host::facts::nodes::FoundNode;
-use crate::ctl::host::facts::processes::NodeProcess;
-use crate::ctl::host::refusal::Refusal;
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::migration::detect::messages::corruption;
-use crate::migration::detect::standalone;
-use crate::migration::detect::summary::DataSummary;
-use crate::os::exit::Exit;
+use crate::host::facts::nodes::FoundNode;
+use crate::host::facts::processes::NodeProcess;
+use crate::host::refusal::Refusal;
+use aspen_base::config::ConfigError;
+use aspen_base::config::translate::Translation;
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::os::exit::Exit;
+use aspen_migration::migration::detect::messages::corruption;
+use aspen_migration::migration::detect::standalone;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 /// For the reply to a request on the loopback interface.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

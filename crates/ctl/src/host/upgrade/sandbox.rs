@@ -11,18 +11,18 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
 use super::set_up;
-use crate::config::LoadedConfig;
-use crate::config::launch::Launch;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::files::FileListing;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins::{self, for_instance, quoted};
-use crate::ctl::host::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
-use crate::ctl::host::systemd::unit_file::UnitSettings;
-use crate::ctl::host::systemd::{UnitFacts, trial};
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::durable::{self, system_files::FileOwner};
-use crate::os::own_unit::{HOMES, forbids_user_namespaces};
+use crate::error::CtlError;
+use crate::host::facts::files::FileListing;
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins::{self, for_instance, quoted};
+use crate::host::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
+use crate::host::systemd::unit_file::UnitSettings;
+use crate::host::systemd::{UnitFacts, trial};
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::durable::{self, system_files::FileOwner};
+use aspen_base::os::own_unit::{HOMES, forbids_user_namespaces};
 
 /// Below it, a port needs a capability.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -115,7 +115,7 @@ impl ServiceUnit {
 
 /// What the node must be able to do in its sandbox. The data still has its former owner during the trial.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::ctl::host) struct SandboxNeeds {
+pub(in crate::host) struct SandboxNeeds {
     data_dir: PathBuf,
     /// Its device and inode, outside the sandbox.
     data_dir_id: Option<(u64, u64)>,

@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use crate::config::legacy_unit::drop_in_of;
-use crate::config::unit_note::UnitNote;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{PackagedService, is_packaged_unit};
-use crate::ctl::host::systemd::UnitFacts;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::summary::DataSummary;
+use crate::error::CtlError;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::refusal::Refusal;
+use crate::host::service::{PackagedService, is_packaged_unit};
+use crate::host::systemd::UnitFacts;
+use crate::host::upgrade_record::UpgradeRecord;
+use aspen_base::config::legacy_unit::drop_in_of;
+use aspen_base::config::unit_note::UnitNote;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 /// The packaged service that the node moves to. `unit` is the legacy one, with its data in `data_dir`.
 pub(super) fn choose(

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use nix::unistd::User;
 
 use super::directives;
-use crate::config::legacy_unit::SERVICE_VARIABLE;
-use crate::config::translate::Translation;
-use crate::config::values::Backend;
-use crate::ctl::host::facts::hooks;
-use crate::ctl::host::facts::nodes::FoundNode;
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::{LOCAL_UNITS, SERVICE_USER, drop_ins, is_packaged_unit};
-use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
-use crate::fs::durable;
-use crate::os::mounts;
+use crate::host::facts::hooks;
+use crate::host::facts::nodes::FoundNode;
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::service::{LOCAL_UNITS, SERVICE_USER, drop_ins, is_packaged_unit};
+use crate::host::systemd::unit_file::{Directive, UnitSettings};
+use aspen_base::config::legacy_unit::SERVICE_VARIABLE;
+use aspen_base::config::translate::Translation;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::os::mounts;
 
 pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
     let unit = node.unit.name.clone();
@@ -126,7 +126,7 @@ pub(super) fn tmpfiles_warnings(data_dir: &Path) -> Vec<String> {
 }
 
 /// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
-pub(in crate::ctl::host) fn other_use_of(dir: &Path) -> Option<String> {
+pub(in crate::host) fn other_use_of(dir: &Path) -> Option<String> {
     const STICKY: u32 = 0o1000;
     const SYSTEM_DIRS: [&str; 9] = [
         "/",

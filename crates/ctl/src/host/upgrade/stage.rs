@@ -4,14 +4,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::to_sqlite;
-use crate::config::values::Backend;
-use crate::config::{rewrite, translate};
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins;
-use crate::ctl::host::upgrade_record::UpgradeRecord;
-use crate::ctl::host::{read_text, service};
-use crate::fs::durable;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins;
+use crate::host::upgrade_record::UpgradeRecord;
+use crate::host::{read_text, service};
+use aspen_base::config::values::Backend;
+use aspen_base::config::{rewrite, translate};
+use aspen_base::fs::durable;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpgradeStage {

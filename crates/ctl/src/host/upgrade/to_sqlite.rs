@@ -4,21 +4,21 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::config::launch::Launch;
-use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::settings::Settings;
-use crate::config::values::Backend;
-use crate::config::{ConfigError, LoadedConfig};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::facts::nodes::FoundNode;
-use crate::ctl::host::facts::start::StartFacts;
-use crate::ctl::host::plan::{FactSheet, Plan, Undo, figures, summary};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::backend_choice::text_with_sqlite;
-use crate::ctl::host::steps::{ExpectedData, ExpectedNode, FileStep, UnitStep};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::summary::DataSummary;
+use crate::error::CtlError;
+use crate::host::facts::nodes::FoundNode;
+use crate::host::facts::start::StartFacts;
+use crate::host::plan::{FactSheet, Plan, Undo, figures, summary};
+use crate::host::refusal::Refusal;
+use crate::host::service::backend_choice::text_with_sqlite;
+use crate::host::steps::{ExpectedData, ExpectedNode, FileStep, UnitStep};
+use aspen_base::config::launch::Launch;
+use aspen_base::config::rewrite::{self, NewSetting, with_settings};
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Backend;
+use aspen_base::config::{ConfigError, LoadedConfig};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_migration::migration::detect::summary::DataSummary;
 
 pub(super) struct RedbNodeFacts {
     pub(super) unit: String,

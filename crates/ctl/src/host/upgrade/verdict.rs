@@ -10,27 +10,27 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::{kept_unit, legacy_node, set_up, to_sqlite};
-use crate::config::legacy_unit::{self, NO_DATA};
-use crate::config::values::Backend;
-use crate::config::{ConfigError, LoadedConfig, without_conflicts};
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::facts::programs::is_packaged_node;
-use crate::ctl::host::read_text;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::PackagedService;
-use crate::ctl::host::service::backend_choice::text_with_sqlite;
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::input::address;
-use crate::migration::detect::summary::DataSummary;
-use crate::model::raft_metadata::Membership;
-use crate::service::refusal_in_legacy_unit;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::facts::programs::is_packaged_node;
+use crate::host::read_text;
+use crate::host::refusal::Refusal;
+use crate::host::service::PackagedService;
+use crate::host::service::backend_choice::text_with_sqlite;
+use aspen_base::config::legacy_unit::{self, NO_DATA};
+use aspen_base::config::values::Backend;
+use aspen_base::config::{ConfigError, LoadedConfig, without_conflicts};
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::input::address;
+use aspen_base::model::raft_metadata::Membership;
+use aspen_migration::migration::detect::summary::DataSummary;
+use aspen_node::service::refusal_in_legacy_unit;
 
 const CLUSTER_FILE: &str = "/root/aspen-cluster.toml";
 const BACKEND: &str = "ASPEN_STORAGE_BACKEND";
 
 #[derive(Debug, Serialize)]
-pub(in crate::ctl::host) struct Verdict {
+pub(in crate::host) struct Verdict {
     /// Empty for a node that has no unit.
     pub(crate) unit: String,
     /// Its last line introduces the commands.
@@ -50,7 +50,7 @@ impl fmt::Display for Verdict {
 }
 
 /// At most one for each unit.
-pub(in crate::ctl::host) fn of_all(host: &HostFacts) -> Vec<Verdict> {
+pub(in crate::host) fn of_all(host: &HostFacts) -> Vec<Verdict> {
     let mut verdicts = Vec::new();
     let mut add = |unit: &str, text: String, commands: Vec<String>| {
         if unit.is_empty() || verdicts.iter().all(|it: &Verdict| it.unit != unit) {

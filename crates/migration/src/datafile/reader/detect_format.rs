@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use crate::fs::durable;
 use crate::redb::header::Header;
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read;
+use aspen_base::fs::durable;
 
 /// The facts about a source that are known before its backend opens it.
 #[derive(Clone, Debug)]

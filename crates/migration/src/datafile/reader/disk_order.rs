@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::{Reader, Source};
-use crate::fs::durable;
 use crate::redb::check::Trees;
 use crate::redb::leaves::Leaf;
 use crate::redb::overlay::ReadOnlyOverlay;
@@ -29,6 +28,7 @@ use crate::redb::tables;
 use crate::rows::merge_sort::{Sorted, Sorter, require_room};
 use crate::rows::read_error::{SourceError, Unsortable};
 use crate::rows::sink::{RowSink, StopScan};
+use aspen_base::fs::durable;
 
 /// About how many of the sorted rows are compared with what the backend reads.
 const COMPARED_ROWS: u64 = 100;
@@ -51,7 +51,7 @@ pub(super) enum Sorting {
 impl Source {
     /// Makes the integrity check sort the rows in `dir`, if that makes reading faster. A smaller SQLite
     /// source may take more memory instead.
-    pub(crate) fn set_sort_dir(&mut self, dir: &Path) {
+    pub fn set_sort_dir(&mut self, dir: &Path) {
         let is_needless = match (&mut self.reader, &self.overlay) {
             (Reader::Sqlite(reader), _) => {
                 reader.allow_more_memory();
@@ -94,7 +94,7 @@ impl Source {
 
     /// Gives up sorting if `error` says that the rows cannot be sorted, so that the caller can retry in
     /// key order. Returns any other error unchanged.
-    pub(crate) fn fall_back_to_backend(&mut self, error: SourceError) -> Result<(), SourceError> {
+    pub fn fall_back_to_backend(&mut self, error: SourceError) -> Result<(), SourceError> {
         match error {
             SourceError::Unsortable { source, .. } => {
                 self.give_up_sorting(source);
@@ -114,7 +114,7 @@ impl Source {
 
     /// Sorts the rows, if that is wanted. Returns whether the rows are sorted. If the rows of a
     /// redb file are sorted, every page in use has also been verified.
-    pub(crate) fn sort(&mut self) -> bool {
+    pub fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
             let sorted = match (&self.reader, self.trees()) {
                 (Reader::Sqlite(reader), _) => {

@@ -1,17 +1,17 @@
 //! The idempotent writes that a source remembers.
 
 use super::{Reader, Source};
-use crate::model::idempotency::IdempotencyRecord;
 use crate::redb::error::RedbError;
 use crate::redb::tables;
 use crate::rows::read_error::SourceError;
 use crate::rows::sink::{IdempotentSink, StopScan};
+use aspen_base::model::idempotency::IdempotencyRecord;
 
 impl Source {
     /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns
     /// [`StopScan`]. Checks that each record decodes: a node would stop with an error if it later
     /// read a corrupt record.
-    pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
+    pub fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
         let mut corrupt = None;
         let mut checked = |index, key: &str, record: &[u8]| match IdempotencyRecord::decode(record)
         {

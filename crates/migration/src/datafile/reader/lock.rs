@@ -6,12 +6,12 @@ use std::path::Path;
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-use crate::fs::{durable, lock};
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read::hot_journal;
+use aspen_base::fs::{durable, lock};
 
 /// Where SQLite's locks lie in a database file: one pending, one reserved and 510 shared bytes
-/// (<https://sqlite.org/src/file/src/os.h>). SQLite always locks all 510 shared bytes at once, to
+/// (<https://sqlite.org/src/file/crates/base/src/os.h>). SQLite always locks all 510 shared bytes at once, to
 /// read and to write.
 const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 

@@ -26,8 +26,8 @@ mod lock;
 mod page_by_page;
 mod peek;
 mod raft_log;
-pub(crate) mod salvage;
-pub(crate) mod stream;
+pub mod salvage;
+pub mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unknown_tables;
@@ -42,12 +42,8 @@ use self::detect_format::{identity_of, open_file};
 use self::disk_order::Sorting;
 pub(crate) use self::lock::lock_shared;
 use self::lock::lock_sqlite;
-pub(crate) use self::page_by_page::CheckedPairs;
+pub use self::page_by_page::CheckedPairs;
 pub(crate) use self::peek::legacy_node_ids;
-use crate::model::checksum::{Coverage, RowSum};
-use crate::model::digest::RowsDigest;
-use crate::model::expiry::Expiries;
-use crate::model::{later_legacy, raft_metadata};
 use crate::redb::check::{CommitChoice, LeafCheck, Trees};
 use crate::redb::error::RedbError;
 use crate::redb::overlay::ReadOnlyOverlay;
@@ -60,6 +56,10 @@ use crate::rows::read_error::SourceError;
 use crate::rows::sink::RowSink;
 use crate::sqlite::InterruptHandle;
 use crate::sqlite::read::SqliteReader;
+use aspen_base::model::checksum::{Coverage, RowSum};
+use aspen_base::model::digest::RowsDigest;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::{later_legacy, raft_metadata};
 
 #[derive(Debug)]
 enum Reader {
@@ -69,7 +69,7 @@ enum Reader {
 
 /// A source that is held under a shared lock and not opened yet.
 #[derive(Debug)]
-pub(crate) struct LockedSource {
+pub struct LockedSource {
     path: PathBuf,
     identity: Identity,
     file: File,
@@ -86,7 +86,7 @@ impl LockedSource {
     /// # Errors
     /// When the file is missing, inaccessible or in use, its header is not that of a database, or
     /// it has a hot rollback journal.
-    pub(crate) fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
+    pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let file = open_file(path)?;
         lock_shared(path, &file)?;
         // Identify the file only under the lock: until then, another process may have written to it.
@@ -123,7 +123,7 @@ impl LockedSource {
     }
 
     /// Chooses which commit of a redb source will be read.
-    pub(crate) fn at(self, commit: CommitChoice) -> Self {
+    pub fn at(self, commit: CommitChoice) -> Self {
         Self { commit, ..self }
     }
 
@@ -161,7 +161,7 @@ impl LockedSource {
     ///
     /// # Errors
     /// When the file cannot be read, is corrupt or is not one of Aspen's, or a stop was requested.
-    pub(crate) fn open(self) -> Result<Source, SourceError> {
+    pub fn open(self) -> Result<Source, SourceError> {
         let opened = match self.trees() {
             None => Reader::Sqlite(Box::new(SqliteReader::open(&self.path)?)),
             Some(trees) => {
@@ -267,7 +267,7 @@ impl Source {
     }
 
     /// Which commit of a redb source is being read.
-    pub(crate) fn commit(&self) -> CommitChoice {
+    pub fn commit(&self) -> CommitChoice {
         self.commit
     }
 
@@ -286,7 +286,7 @@ impl Source {
     ///
     /// # Errors
     /// When the file cannot be read, is corrupt or does not fit `role`, or a stop was requested.
-    pub(crate) fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
+    pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
         self.check(role, LeafCheck::Always)
     }
 
@@ -331,7 +331,7 @@ impl Source {
     /// Returns whether the comparison was made. It is skipped if the file has no row checksum that
     /// covers all rows. It is also skipped for a backup, which is compared with its more detailed
     /// summary instead.
-    pub(crate) fn require_checksum(&self, mut pairs: RowSum) -> Result<bool, SourceError> {
+    pub fn require_checksum(&self, mut pairs: RowSum) -> Result<bool, SourceError> {
         let metadata = self.metadata()?;
         if metadata.backup.is_some() || metadata.checksum().coverage == Coverage::Changes {
             return Ok(false);
@@ -372,7 +372,7 @@ impl Source {
     ///
     /// # Errors
     /// When the file has changed, or cannot be inspected.
-    pub(crate) fn require_unchanged(&self) -> Result<(), SourceError> {
+    pub fn require_unchanged(&self) -> Result<(), SourceError> {
         if self.identity.kind != FileKind::Sqlite {
             return Ok(());
         }
@@ -385,7 +385,7 @@ impl Source {
     }
 
     /// The digest and the row sum of the pairs, if the integrity check has computed them on its way.
-    pub(crate) fn checked_pairs(&self) -> Option<(RowsDigest, RowSum)> {
+    pub fn checked_pairs(&self) -> Option<(RowsDigest, RowSum)> {
         match &self.reader {
             Reader::Sqlite(reader) => reader.checked_pairs(),
             Reader::Redb(_) => None,
@@ -415,7 +415,7 @@ impl Source {
 
     /// Like [`metadata`](Self::metadata), but without the TTLs, so that the time does not depend on the
     /// number of keys.
-    pub(crate) fn metadata_without_ttls(&self) -> Result<Metadata, SourceError> {
+    pub fn metadata_without_ttls(&self) -> Result<Metadata, SourceError> {
         let records = match &self.reader {
             Reader::Sqlite(reader) => reader.meta()?,
             Reader::Redb(reader) => reader
@@ -432,7 +432,7 @@ impl Source {
         })
     }
 
-    pub(crate) fn expiries(&self) -> Result<Expiries, SourceError> {
+    pub fn expiries(&self) -> Result<Expiries, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.expiries()?),
             Reader::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => Ok(Expiries::new()),
@@ -444,7 +444,7 @@ impl Source {
 
     /// Passes every pair to `sink`, in key order, until `sink` returns
     /// [`StopScan`](crate::rows::sink::StopScan).
-    pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
+    pub fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
         match (&self.sorting, &self.reader) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
             (_, Reader::Sqlite(reader)) => {
@@ -478,7 +478,7 @@ impl Source {
     }
 
     /// The newest migration record in a SQLite source; `None` if it has none, and for redb.
-    pub(crate) fn newest_record(&self) -> Result<Option<String>, SourceError> {
+    pub fn newest_record(&self) -> Result<Option<String>, SourceError> {
         match &self.reader {
             Reader::Sqlite(reader) => Ok(reader.newest_record()?),
             _ => Ok(None),

@@ -41,8 +41,8 @@ impl LockedSource {
 /// Reads the pairs of a redb state machine from many threads at once. It holds a duplicate of the
 /// source's descriptor, which keeps the source's lock alive.
 #[derive(Debug)]
-pub(crate) struct CheckedPairs {
-    pub(crate) path: PathBuf,
+pub struct CheckedPairs {
+    pub path: PathBuf,
     file: File,
     fingerprint: String,
     tables: RedbReader,
@@ -66,17 +66,17 @@ impl CheckedPairs {
 
     /// Whether another program has replaced the file's content since it was opened, judging by the
     /// header.
-    pub(crate) fn is_overwritten(&self) -> bool {
+    pub fn is_overwritten(&self) -> bool {
         Header::read(&self.file).is_ok_and(|header| header.fingerprint() != self.fingerprint)
     }
 
-    pub(crate) fn get(&self, key: &str) -> Result<Option<String>, SourceError> {
+    pub fn get(&self, key: &str) -> Result<Option<String>, SourceError> {
         let value = self.tables.get(tables::KV, key);
         value.map_err(|error| error.in_file(&self.path))
     }
 
     /// Passes the pairs from the key `first` on to `sink`, in key order, until `sink` returns an error.
-    pub(crate) fn scan(&self, first: &str, sink: RowSink<'_>) -> Result<(), SourceError> {
+    pub fn scan(&self, first: &str, sink: RowSink<'_>) -> Result<(), SourceError> {
         match self.tables.scan_from(tables::KV, first, sink) {
             Ok(()) | Err(RedbError::Stopped) => Ok(()),
             Err(error) => Err(error.in_file(&self.path)),
@@ -86,7 +86,7 @@ impl CheckedPairs {
     /// Adds the range of unreadable keys to the `error` of a scan that began at `first`. A bound of the
     /// range is named only if it begins with `prefix`, because the client may not be allowed to see
     /// other keys.
-    pub(crate) fn locate(&self, error: SourceError, first: &str, prefix: &str) -> SourceError {
+    pub fn locate(&self, error: SourceError, first: &str, prefix: &str) -> SourceError {
         let SourceError::Corrupt { path, mut source } = error else {
             return error;
         };
@@ -116,7 +116,7 @@ struct CorruptRange {
 impl SourceError {
     /// The description of the unreadable keys that [`CheckedPairs::locate`] has added to this error, if
     /// any.
-    pub(crate) fn corrupt_range(&self) -> Option<String> {
+    pub fn corrupt_range(&self) -> Option<String> {
         let Self::Corrupt { source, .. } = self else {
             return None;
         };

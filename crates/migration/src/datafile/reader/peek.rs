@@ -22,12 +22,12 @@ impl Source {
     ///
     /// If the last commit is torn, this reads the commit before it, as redb would. [`Self::commit`]
     /// tells which commit was chosen.
-    pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
+    pub fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
         Self::peek_until(path, role, Arc::default())
     }
 
     /// Like [`Self::peek`], for long reads that end once `stop` is true.
-    pub(crate) fn peek_until(
+    pub fn peek_until(
         path: &Path,
         role: FileRole,
         stop: Arc<AtomicBool>,

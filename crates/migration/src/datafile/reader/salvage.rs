@@ -7,9 +7,6 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::{Reader, Source};
-use crate::fs::{durable, names};
-use crate::model::checksum::RowSum;
-use crate::os::exit::Exit;
 use crate::redb::check::CommitChoice;
 use crate::redb::cursor::salvage::Loss;
 use crate::redb::orphans::{self, Gap};
@@ -21,11 +18,14 @@ use crate::rows::salvaged::{LostKeys, OtherTables, Salvaged, SalvagedSink, compa
 use crate::rows::sink::StopScan;
 use crate::sqlite::pages::PageFile;
 use crate::sqlite::{OpenError, salvage};
+use aspen_base::fs::{durable, names};
+use aspen_base::model::checksum::RowSum;
+use aspen_base::os::exit::Exit;
 
 /// Passes every readable pair of the state machine at `path` to `sink`, in any order. `opened` is the
 /// result of opening the file. If corruption made that fail, the rows are searched for in the raw
 /// pages.
-pub(crate) fn salvage(
+pub fn salvage(
     path: &Path,
     opened: Result<Source, SourceError>,
     sink: SalvagedSink<'_>,

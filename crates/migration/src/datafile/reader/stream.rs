@@ -10,7 +10,7 @@ use crate::rows::stream::{Feed, ReadSummary, RowSender, stream_rows};
 ///
 /// # Errors
 /// The source's error if reading failed or a stop was requested, else the error of `write`.
-pub(crate) fn stream<T, E: From<SourceError> + Send>(
+pub fn stream<T, E: From<SourceError> + Send>(
     source: &mut Source,
     rows: u64,
     control: &CopyControl<'_>,

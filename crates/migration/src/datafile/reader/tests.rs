@@ -12,13 +12,13 @@ use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::*;
-use crate::os::exit::Exit;
 use crate::redb::header::Header;
 use crate::redb::tree;
 use crate::rows::merge_sort;
 use crate::rows::order_hash::OrderHash;
 use crate::rows::read_error::Unsortable;
 use crate::sqlite::{SCHEMA, read};
+use aspen_base::os::exit::Exit;
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
 /// hundred again.

@@ -14,8 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crate::datafile::reader::Source;
-use crate::model::digest::Digester;
-use crate::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 use crate::redb::build::{legacy_snapshot, v2};
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
@@ -25,6 +23,8 @@ use crate::rows::read_error::SourceError;
 use crate::rows::stream::{Feed, ReadSummary};
 use crate::rows::write_error::TargetError;
 use crate::sqlite::build::{self, Purpose, Unverified};
+use aspen_base::model::digest::Digester;
+use aspen_base::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 
 fn legacy_part(metadata: &Metadata) -> Metadata {
     let mut records = metadata.records.clone();

@@ -15,9 +15,6 @@ use std::sync::atomic::AtomicBool;
 
 use rusqlite::Connection;
 
-use crate::fs::durable;
-use crate::model::checksum::RowSum;
-use crate::model::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::redb::build::v3;
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
@@ -27,6 +24,9 @@ use crate::rows::write_error::TargetError;
 use crate::sqlite::build;
 use crate::sqlite::build::{Purpose, Unverified};
 use crate::sqlite::vfs::page_checksum;
+use aspen_base::fs::durable;
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::idempotency::{IdempotencyRecord, RecordedOutcome};
 
 fn control() -> CopyControl<'static> {
     CopyControl::unwatched(&Arc::default())

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Parser;
 use clap::builder::TypedValueParser as _;
 
-use crate::input::path::visible_path;
-use crate::input::standard_stream;
+use aspen_base::input::path::visible_path;
+use aspen_base::input::standard_stream;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::fs::lock::LockError;
-use crate::fs::names::{STATE_MACHINE_REDB, STATE_MACHINE_SQLITE};
 use crate::migration::MigrationError;
-use crate::os::exit::Exit;
+use aspen_base::fs::lock::LockError;
+use aspen_base::fs::names::{STATE_MACHINE_REDB, STATE_MACHINE_SQLITE};
+use aspen_base::os::exit::Exit;
 
 /// A failure to lock a data directory or to convert a file.
 #[derive(Debug, thiserror::Error)]

@@ -7,9 +7,9 @@ use crate::migration::history::Record;
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
-use crate::os::system_resources::memory;
 use crate::redb::build::legacy_snapshot;
 use crate::rows::kind::FileKind;
+use aspen_base::os::system_resources::memory;
 
 /// Makes the state machine and the Raft log for the legacy release, unless this is a dry run. Also
 /// returns the limits of that release which matter for this data.

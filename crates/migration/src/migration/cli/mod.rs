@@ -30,19 +30,19 @@ use self::output::Output;
 use super::detect::messages::report;
 use super::detect::standalone::SourceOverrides;
 use crate::datafile::reader::identify;
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, IfExists, checks, convert_dry_at, convert_with};
 use crate::migration::history::{Record, RunInfo};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, dry_run_log, live};
-use crate::os::exit::Exit;
-use crate::os::{system_resources, threads};
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::os::exit::Exit;
+use aspen_base::os::{system_resources, threads};
 
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);

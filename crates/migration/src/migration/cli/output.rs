@@ -17,11 +17,11 @@ use crate::migration::history::Record;
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
-use crate::os::exit::Exit;
 use crate::rows::control::VerifiedPart;
 use crate::rows::kind::FileKind;
 use crate::rows::write_error::TargetError;
-use crate::telemetry::{Chain, visible_json, visible_lines};
+use aspen_base::os::exit::Exit;
+use aspen_base::telemetry::{Chain, visible_json, visible_lines};
 
 /// Fields of a record that describe a completed migration, so a dry run omits them.
 const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"];

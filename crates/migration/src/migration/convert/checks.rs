@@ -17,20 +17,20 @@ use nix::unistd::AccessFlags;
 
 use self::copy_size::CopySize;
 use super::backup;
-use crate::config::values::BackupKind;
 use crate::datafile::reader::{Source, identify};
-use crate::fs::durable::{self, DurableError};
-use crate::fs::{attributes_and_quota, names, reserve};
 use crate::migration::MigrationError;
 pub(crate) use crate::migration::error::failed_check::{Problem, Problems};
-use crate::model::idempotency;
-use crate::os::threads;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::{SourceError, Unsortable};
+use aspen_base::config::values::BackupKind;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::{attributes_and_quota, names, reserve};
+use aspen_base::model::idempotency;
+use aspen_base::os::threads;
 
 /// Bytes that must stay free after the migration, so that the node can write its Raft log.
-pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
+pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
 /// The size of an empty redb file. A copy in redb needs this in addition to [`FIXED_BYTES`].
@@ -52,7 +52,7 @@ pub(crate) enum FreeSpace {
 
 /// The writes that a migration plans.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlannedWrites<'a> {
+pub struct PlannedWrites<'a> {
     /// The copy's path.
     pub target: &'a Path,
     /// The copy's backend.
@@ -163,11 +163,11 @@ pub(crate) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
 
 /// The result of [`dry_run_with_warning`].
 #[derive(Debug)]
-pub(crate) struct LiveDryRun {
+pub struct LiveDryRun {
     /// How many rows there are.
     pub rows: u64,
     /// The problems that would prevent the migration.
-    pub(crate) problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
 }
 
 /// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next
@@ -176,7 +176,7 @@ pub(crate) struct LiveDryRun {
 ///
 /// # Errors
 /// When `scan` fails, or the free space cannot be queried.
-pub(crate) fn dry_run_with_warning<E: From<DurableError>>(
+pub fn dry_run_with_warning<E: From<DurableError>>(
     redb: &Path,
     planned: PlannedWrites<'_>,
     scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,

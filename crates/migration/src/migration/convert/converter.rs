@@ -15,13 +15,10 @@ use super::{Conversion, Converted, backup, fail_on_problems, open_source};
 use crate::datafile::reader::Source;
 use crate::datafile::reader::stream::stream;
 use crate::datafile::writer::for_legacy;
-use crate::fs::durable;
-use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::detect::standalone::SourceOverrides;
 use crate::migration::history::{Record, Seconds};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::os::threads::{self, set_on_drop};
 use crate::redb::build::v3;
 use crate::redb::tables::FileRole;
 use crate::rows::expected::Expected;
@@ -32,6 +29,9 @@ use crate::rows::stream::ReadSummary;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::build::{Purpose, Unverified};
 use crate::sqlite::{self, Access, MAX_ROW_BYTES, build};
+use aspen_base::fs::durable;
+use aspen_base::fs::temporary_file::TemporaryFile;
+use aspen_base::os::threads::{self, set_on_drop};
 
 /// A conversion whose source is open and locked, and which has passed [`Converter::run_checks`].
 pub(crate) struct Converter<'a> {

@@ -16,7 +16,7 @@
 //! file that this run made. The one exception is the backup, which stays if the source has changed or
 //! lost its name.
 
-pub(crate) mod checks;
+pub mod checks;
 mod converter;
 pub(crate) mod open_source;
 mod publish;
@@ -37,16 +37,16 @@ use super::MigrationError;
 use super::detect::standalone::SourceOverrides;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::progress::{Control, MigrationEvent};
-use crate::config::values::BackupKind;
 use crate::datafile::reader::Source;
-use crate::fs::durable::DurableError;
-use crate::model::rfc3339;
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::stream::ReadSummary;
+use aspen_base::config::values::BackupKind;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::model::rfc3339;
 
 /// What to copy where.
 #[derive(Clone, Copy)]
@@ -188,7 +188,7 @@ pub fn convert(
 }
 
 /// Like [`convert`], but `overrides` chooses the source's commit and adjusts the copy's metadata.
-pub(crate) fn convert_with(
+pub fn convert_with(
     request: &Conversion<'_>,
     overrides: &SourceOverrides,
     control: &Control<'_>,
@@ -247,7 +247,7 @@ pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationEr
     Err(MigrationError::Preflight(Problems(problems)))
 }
 
-pub(crate) mod backup;
+pub mod backup;
 pub(crate) mod source_file;
 #[cfg(test)]
 mod tests;

@@ -10,12 +10,12 @@ use std::time::Duration;
 use super::backup;
 use crate::datafile::reader::{Identity, LockedSource, Source};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::os::threads::{self, set_on_drop};
 use crate::redb::check::CommitChoice;
 use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::InterruptHandle;
+use aspen_base::os::threads::{self, set_on_drop};
 
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);

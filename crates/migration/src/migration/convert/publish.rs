@@ -8,13 +8,13 @@ use super::backup::Backup;
 use super::checks::{self, Problem};
 use super::source_file::SourceFile;
 use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::progress::{Control, MigrationEvent};
-use crate::os::seccomp;
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
+use aspen_base::fs::durable;
+use aspen_base::fs::temporary_file::TemporaryFile;
+use aspen_base::os::seccomp;
 
 /// Makes the empty file for a copy of `source`.
 ///

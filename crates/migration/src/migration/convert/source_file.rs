@@ -11,13 +11,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::datafile::reader::{Identity, Source};
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names;
-use crate::fs::same_file::ExaminedFile;
 use crate::migration::MigrationError;
 use crate::redb::header::{Header, HeaderError};
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::names;
+use aspen_base::fs::same_file::ExaminedFile;
 
 /// A source, identified by its open file and its fingerprint, not only by its path.
 #[derive(Debug)]

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::datafile::reader::tests::{scan, some_leaves, sorted};
-use crate::fs::durable;
 use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::progress::{Observer, Phase};
 use crate::rows::read_error::Unsortable;
+use aspen_base::fs::durable;
 
 /// Notes whether the copy gave up the sorted rows, and read the source in key order instead.
 #[derive(Default)]
@@ -170,7 +170,7 @@ fn set_cached(path: &Path, is_wanted: bool) -> bool {
     } else {
         durable::drop_cached_range(&file, 0, file.metadata().unwrap().len());
     }
-    is_wanted && crate::fs::page_cache::is_cached(&file, 0)
+    is_wanted && aspen_base::fs::page_cache::is_cached(&file, 0)
 }
 
 #[test]

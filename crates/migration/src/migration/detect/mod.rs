@@ -18,16 +18,16 @@
 //!
 //! Planning changes nothing, apart from the SQLite rollback that [`decide::inspect`] describes.
 
-pub(crate) mod decide;
-pub(crate) mod facts;
-pub(crate) mod messages;
-pub(crate) mod plan;
-pub(crate) mod raft_log;
-pub(crate) mod request;
-pub(crate) mod rules;
-pub(crate) mod standalone;
-pub(crate) mod start_problem;
-pub(crate) mod summary;
+pub mod decide;
+pub mod facts;
+pub mod messages;
+pub mod plan;
+pub mod raft_log;
+pub mod request;
+pub mod rules;
+pub mod standalone;
+pub mod start_problem;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -36,12 +36,12 @@ use self::facts::data_files::DataFiles;
 use self::plan::{StartPlan, StartStep};
 use self::request::StartRequest;
 use self::start_problem::StartProblem;
-use crate::config::values::Backend;
-use crate::fs::names::DataDir;
 use crate::redb::check::CommitChoice;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::names::DataDir;
 
 /// Plans the start that `request` describes.
-pub(crate) fn plan_start(request: &StartRequest<'_>) -> StartPlan {
+pub fn plan_start(request: &StartRequest<'_>) -> StartPlan {
     rules::plan(request, StartFacts::read(request))
 }
 

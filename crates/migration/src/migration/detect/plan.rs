@@ -7,37 +7,37 @@ use super::facts::host_evidence::HostEvidence;
 use super::raft_log::stored_log::InvalidLogState;
 use super::request::PlanCaller;
 use super::start_problem::StartProblem;
-use crate::config::cluster_record::ClusterRecord;
-use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::history::Record;
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::fs::names::DataDir;
 
 /// The plan of a start. Its steps may be done only if there is no problem.
 #[derive(Debug, Default)]
-pub(crate) struct StartPlan {
+pub struct StartPlan {
     /// Empty if a problem hides which files hold the data. Otherwise a dry run of the steps may
     /// find further problems.
-    pub(crate) steps: Vec<StartStep>,
-    pub(crate) errors: Vec<StartProblem>,
-    pub(crate) warnings: Vec<StartWarning>,
-    pub(crate) unchecked: Vec<Unchecked>,
-    pub(crate) initial_state: InitialState,
+    pub steps: Vec<StartStep>,
+    pub errors: Vec<StartProblem>,
+    pub warnings: Vec<StartWarning>,
+    pub unchecked: Vec<Unchecked>,
+    pub initial_state: InitialState,
     /// Whether a node without a cluster waits for a leader, and does not form a cluster.
-    pub(crate) waits_for_leader: bool,
+    pub waits_for_leader: bool,
     /// The new content of the node's cluster record, if the node changes its cluster. It is written
     /// before the first step.
-    pub(crate) record: Option<ClusterRecord>,
+    pub record: Option<ClusterRecord>,
     /// The space for taking over a legacy Raft log, once a dry run has measured it.
-    pub(crate) log_bytes: u64,
+    pub log_bytes: u64,
 }
 
 /// One step of a start.
 #[derive(Clone, Debug)]
-pub(crate) enum StartStep {
+pub enum StartStep {
     /// Restores the name of a source that a killed run left half retired.
     UndoPartialRetire,
     RemoveLeftovers(Vec<PathBuf>),
@@ -84,7 +84,7 @@ pub(crate) enum StartStep {
 
 /// A log in the legacy format, or one that release 0.3.0 has taken over out of order.
 #[derive(Clone, Debug)]
-pub(crate) struct LogToTakeOver {
+pub struct LogToTakeOver {
     pub(crate) path: PathBuf,
     pub(crate) commit: CommitChoice,
     /// The metadata of the state machine that the new log must continue.
@@ -96,7 +96,7 @@ pub(crate) struct LogToTakeOver {
 
 /// A redb state machine that is copied into a file of the `target` kind.
 #[derive(Clone, Debug)]
-pub(crate) struct RedbToConvert {
+pub struct RedbToConvert {
     pub(crate) path: PathBuf,
     pub(crate) commit: CommitChoice,
     pub(crate) target: FileKind,
@@ -106,7 +106,7 @@ pub(crate) struct RedbToConvert {
 
 /// A redb file in Aspen's own format, which storage opens in place.
 #[derive(Clone, Debug)]
-pub(crate) struct OwnRedbFile {
+pub struct OwnRedbFile {
     pub(crate) path: PathBuf,
     pub(crate) role: FileRole,
     /// Whether the file was closed cleanly. If not, redb verifies the whole file when it opens it.
@@ -115,7 +115,7 @@ pub(crate) struct OwnRedbFile {
 
 /// Where the node's first data comes from.
 #[derive(Debug, Default)]
-pub(crate) enum InitialState {
+pub enum InitialState {
     /// From its state machine.
     #[default]
     Existing,
@@ -127,7 +127,7 @@ pub(crate) enum InitialState {
 
 /// What an operator should know of a start that goes ahead.
 #[derive(Debug)]
-pub(crate) enum StartWarning {
+pub enum StartWarning {
     /// The last commit of this file is torn, so the commit before it is used.
     TornCommit(PathBuf),
     /// The legacy release has lost writes.
@@ -157,7 +157,7 @@ pub(crate) enum StartWarning {
 
 /// What a dry run cannot tell.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Unchecked {
+pub enum Unchecked {
     /// The data was not read: SQLite must first roll back the transaction of a killed program, and only a
     /// start may do that.
     HotJournal,
@@ -186,7 +186,7 @@ impl StartPlan {
     }
 
     /// The steps before the node serves.
-    pub(crate) fn before_serving(&self) -> &[StartStep] {
+    pub fn before_serving(&self) -> &[StartStep] {
         let is_serve = |step: &StartStep| matches!(step, StartStep::Serve(_));
         let end = self.steps.iter().position(is_serve);
         &self.steps[..end.unwrap_or(self.steps.len())]
@@ -194,7 +194,7 @@ impl StartPlan {
 
     /// Whether the plan renames a legacy file or removes an empty SQLite database. Those steps come
     /// before the step that checks the data, so the caller makes a dry run first.
-    pub(crate) fn tidies_legacy_files(&self, dir: &DataDir) -> bool {
+    pub fn tidies_legacy_files(&self, dir: &DataDir) -> bool {
         self.steps.iter().any(|step| match step {
             StartStep::RenameLegacyFile { .. } => true,
             StartStep::RemoveLeftovers(paths) => paths.contains(&dir.sqlite()),
@@ -203,7 +203,7 @@ impl StartPlan {
     }
 
     /// Whether the node serves while it converts the state machine.
-    pub(crate) fn is_live(&self) -> bool {
+    pub fn is_live(&self) -> bool {
         let opens_source = |step: &StartStep| matches!(step, StartStep::OpenSource(_));
         self.steps.iter().any(opens_source)
     }

@@ -7,32 +7,32 @@ use super::facts::contents::{ContentsReader, identity_in};
 use super::facts::data_files::{DataFiles, log_of};
 use super::raft_log::stored_log::{InvalidLogState, StoredLog};
 use super::rules::torn_commits;
-use crate::config::values::Backend;
 use crate::datafile::reader::legacy_node_ids;
-use crate::fs::durable;
-use crate::fs::names::{DataDir, is_among};
 use crate::redb::check::CommitChoice;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{DataDir, is_among};
 
 /// Adjustments for reading or copying a state machine. Most come from the Raft log beside it. The default
 /// reads the last commit and changes nothing.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SourceOverrides {
+pub struct SourceOverrides {
     /// The commit of the state machine to read.
-    pub(crate) commit: CommitChoice,
+    pub commit: CommitChoice,
     /// The commit of the Raft log to read.
-    pub(crate) log_commit: CommitChoice,
+    pub log_commit: CommitChoice,
     /// The keys whose TTL a copy omits: see [`stale_ttls`](super::raft_log::stale_ttls).
-    pub(crate) stale_ttls: Vec<String>,
+    pub stale_ttls: Vec<String>,
     /// What is wrong with the order of the log, and the log's path.
-    pub(crate) invalid_state: Option<(InvalidLogState, PathBuf)>,
+    pub invalid_state: Option<(InvalidLogState, PathBuf)>,
     /// Maps a member's ID in the source to its ID in the copy. Members that are not listed keep their ID.
-    pub(crate) renamed_members: BTreeMap<u64, u64>,
+    pub renamed_members: BTreeMap<u64, u64>,
 }
 
 impl SourceOverrides {
     /// Finds the overrides by reading a few records of `state` and of its log. If that fails, returns the
     /// default: the code that reads `state` next reports the failure.
-    pub(crate) fn read(state: &Path) -> Self {
+    pub fn read(state: &Path) -> Self {
         let dir = DataDir::new(durable::parent(state));
         if is_among(state, &[dir.raft_log(), dir.legacy_sqlite_log()]) {
             // `state` is a Raft log. Choose a readable commit, so that the caller reports that the file
@@ -64,7 +64,7 @@ impl SourceOverrides {
     }
 
     /// Overrides that only choose the `commit` to read.
-    pub(crate) fn for_commit(commit: CommitChoice) -> Self {
+    pub fn for_commit(commit: CommitChoice) -> Self {
         Self {
             commit,
             ..Self::default()
@@ -73,7 +73,7 @@ impl SourceOverrides {
 }
 
 /// The id of the node whose data is in `dir`, if a legacy node has run there.
-pub(crate) fn legacy_id(dir: &DataDir) -> Option<u64> {
+pub fn legacy_id(dir: &DataDir) -> Option<u64> {
     let legacy = *legacy_node_ids(&dir.legacy_metadata()).first()?;
     // Prefer the ID in the Raft log: the directory may have been given to another node since.
     let log = StoredLog::peek(&dir.raft_log()).ok();

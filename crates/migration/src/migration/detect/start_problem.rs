@@ -9,17 +9,17 @@ use super::decide::table::StartRefusal;
 use super::facts::host_evidence::HostEvidence;
 use super::facts::prior_data::PriorData;
 use super::raft_log::stored_log::InvalidLogState;
-use crate::config::cluster_record::ClusterRecord;
-use crate::config::legacy::NamedFile;
-use crate::config::values::Backend;
 use crate::migration::MigrationError;
-use crate::model::raft_metadata::LogId;
-use crate::os::exit::Exit;
 use crate::rows::read_error::SourceError;
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::config::legacy::NamedFile;
+use aspen_base::config::values::Backend;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::exit::Exit;
 
 /// Why a node does not start.
 #[derive(Debug)]
-pub(crate) enum StartProblem {
+pub enum StartProblem {
     /// A file is unreadable or corrupt, or a step has failed or would fail.
     Failed(MigrationError),
     /// The Raft log's write-ahead log or its identity record cannot be read. `text` describes the
@@ -97,7 +97,7 @@ pub(crate) enum StartProblem {
     Removed { members: Vec<u64> },
     /// A cluster is to be formed, and its members do not include this node.
     NotInitial,
-    /// A cluster is to be formed of more than [`MAX_VOTERS`](crate::model::limits::MAX_VOTERS).
+    /// A cluster is to be formed of more than [`MAX_VOTERS`](aspen_base::model::limits::MAX_VOTERS).
     TooManyInitial,
     /// The node would form a cluster alone, although this legacy setting names other nodes.
     NoDiscovery(String),
@@ -107,7 +107,7 @@ pub(crate) enum StartProblem {
 
 /// A data directory that contradicts the node's cluster record.
 #[derive(Debug)]
-pub(crate) struct ForeignData {
+pub struct ForeignData {
     pub(crate) record: ClusterRecord,
     /// The ID of the cluster whose data is in the directory, if the data names one.
     pub(crate) found: Option<String>,
@@ -119,7 +119,7 @@ pub(crate) struct ForeignData {
 
 /// How a log and a state machine differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum LogMismatch {
+pub enum LogMismatch {
     /// The log lacks entries between its purged position and its first entry.
     LogBeginsLate { first: u64, expected: u64 },
     /// The state machine holds nothing, and the log was purged.
@@ -141,16 +141,16 @@ pub(crate) enum LogMismatch {
 
 /// The state machine and the Raft log of a node, for the commands in a message.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeFiles {
+pub struct NodeFiles {
     /// The backend of `state`, which a migration may yet change.
-    pub(crate) backend: Backend,
-    pub(crate) state: PathBuf,
-    pub(crate) log: PathBuf,
+    pub backend: Backend,
+    pub state: PathBuf,
+    pub log: PathBuf,
 }
 
 /// The addresses with which the members could reach each other.
 #[derive(Debug)]
-pub(crate) struct PeerAdvice {
+pub struct PeerAdvice {
     /// This node's address in the stored membership, which is free text.
     pub(crate) stored: String,
     /// The suggested peer address of this node.

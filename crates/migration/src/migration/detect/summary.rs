@@ -7,15 +7,15 @@ use super::raft_log::stored_log::StoredLog;
 use super::standalone;
 use crate::datafile::reader::Source;
 use crate::datafile::writer::for_legacy::snapshot_length;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::convert::checks::{self, PlannedWrites};
-use crate::model::log_records::{IDENTITY, NodeIdentity};
-use crate::model::raft_metadata::{LogId, Membership};
-use crate::os::exit::Exit;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::log_records::{IDENTITY, NodeIdentity};
+use aspen_base::model::raft_metadata::{LogId, Membership};
+use aspen_base::os::exit::Exit;
 
 /// How often the summary is read before an error is returned. A running node may overwrite a page while
 /// it is read, and the next attempt then begins at the node's new commit.
@@ -23,7 +23,7 @@ const ATTEMPTS: usize = 5;
 
 /// The node and the cluster that the Raft log in `dir` belongs to. After a restore or `new-cluster`, the
 /// state machine names the former cluster until the node has started.
-pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
+pub fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
     let log = StoredLog::peek(&dir.raft_log()).ok()?;
     let identity: NodeIdentity = serde_json::from_slice(log.records.get(IDENTITY)?).ok()?;
     (!identity.provisional).then_some(identity)
@@ -31,28 +31,28 @@ pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
 
 /// Whether a node of this release, or of an earlier one of ours, has run on the data in `dir`. The lock file
 /// does not tell: `aspen-migrate` and a refused start make it too.
-pub(crate) fn has_served(dir: &DataDir) -> bool {
+pub fn has_served(dir: &DataDir) -> bool {
     StoredLog::peek(&dir.raft_log()).is_ok_and(|log| log.records.contains_key(IDENTITY))
 }
 
 /// The figures of a state machine and its Raft log.
 #[derive(Clone, Debug)]
-pub(crate) struct DataSummary {
-    pub(crate) state: PathBuf,
-    pub(crate) log: PathBuf,
+pub struct DataSummary {
+    pub state: PathBuf,
+    pub log: PathBuf,
     /// The backend according to the content of `state`, whatever the file's name.
-    pub(crate) backend: FileKind,
-    pub(crate) keys: u64,
+    pub backend: FileKind,
+    pub keys: u64,
     /// The sum of the lengths of `state` and `log`.
-    pub(crate) bytes: u64,
-    pub(crate) applied: Option<LogId>,
-    pub(crate) cluster_id: Option<String>,
-    pub(crate) membership: Membership,
+    pub bytes: u64,
+    pub applied: Option<LogId>,
+    pub cluster_id: Option<String>,
+    pub membership: Membership,
 }
 
 impl DataSummary {
     /// Reads a few records. `None` if a start would find no state machine, or could not choose one.
-    pub(crate) fn read(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
+    pub fn read(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
         let mut read = Self::read_once(dir);
         for _ in 1..ATTEMPTS {
             read = read.or_else(|_| Self::read_once(dir));
@@ -85,7 +85,7 @@ impl DataSummary {
     }
 
     /// Whether the member `id` is a voter. `None` if `id` is not a member.
-    pub(crate) fn is_voter(&self, id: u64) -> Option<bool> {
+    pub fn is_voter(&self, id: u64) -> Option<bool> {
         self.membership.nodes.get(&id)?;
         Some(
             self.membership
@@ -97,7 +97,7 @@ impl DataSummary {
 
     /// The free bytes that a copy in SQLite needs. Reads all rows. If that fails, as it may while a node
     /// writes, the result is estimated from the length of the state machine.
-    pub(crate) fn bytes_for_copy(&self) -> u64 {
+    pub fn bytes_for_copy(&self) -> u64 {
         let planned = PlannedWrites {
             target: &self.state,
             kind: FileKind::Sqlite,
@@ -116,14 +116,14 @@ impl DataSummary {
 
     /// The length of the snapshot that a legacy node makes of these rows; measured or estimated as
     /// in [`Self::bytes_for_copy`].
-    pub(crate) fn legacy_snapshot_bytes(&self) -> u64 {
+    pub fn legacy_snapshot_bytes(&self) -> u64 {
         let measured = self.open().and_then(|source| snapshot_length(&source).ok());
         measured.unwrap_or_else(|| self.state_length())
     }
 
     /// Verifies all checksums of a redb state machine, and returns the corruption that it finds. A
     /// concurrent write can look like corruption, so a failure counts only if the file has not changed.
-    pub(crate) fn corruption(&self) -> Option<MigrationError> {
+    pub fn corruption(&self) -> Option<MigrationError> {
         if self.backend != FileKind::Redb {
             return None;
         }

@@ -9,11 +9,11 @@ use super::raft_log::log_consistency::LogAndState;
 use super::request::ConfiguredNode;
 use super::rules::members::{check_initial, check_owner};
 use super::start_problem::{LogMismatch, NodeFiles, StartProblem};
-use crate::config::values::Backend;
-use crate::fs::names::DataDir;
-use crate::model::log_records::NodeIdentity;
-use crate::model::raft_metadata::{LogId, Membership};
-use crate::os::exit::Exit;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::raft_metadata::{LogId, Membership};
+use aspen_base::os::exit::Exit;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::of(term, 1, index)

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::config::values::BackupKind;
-use crate::fs::attributes_and_quota::Obstacle;
-use crate::fs::{ROOM_FOR_WRITES_BYTES, shell_quote};
-use crate::os::exit::Exit;
 use crate::sqlite::MAX_ROW_BYTES;
+use aspen_base::config::values::BackupKind;
+use aspen_base::fs::attributes_and_quota::Obstacle;
+use aspen_base::fs::{ROOM_FOR_WRITES_BYTES, shell_quote};
+use aspen_base::os::exit::Exit;
 
 /// Problems that must be solved before a migration can succeed.
 #[derive(Debug)]

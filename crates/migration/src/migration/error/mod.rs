@@ -14,13 +14,13 @@ use self::failed_check::{Problem, Problems};
 use self::step::{BackupError, ForLegacyError, RaftLogError};
 use super::detect::decide::inspect::InspectError;
 use super::detect::decide::table::StartRefusal;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::temporary_file::TemporaryError;
-use crate::os::exit::Exit;
-use crate::os::system_resources::Exhausted;
 use crate::rows::read_error::SourceError;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::{self, OpenError};
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::temporary_file::TemporaryError;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::system_resources::Exhausted;
 
 /// A refusal to start, with its explanation.
 #[derive(Debug, thiserror::Error)]

@@ -4,10 +4,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::fs::durable::DurableError;
-use crate::fs::names;
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
+use aspen_base::fs::durable::DurableError;
+use aspen_base::fs::names;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
 
 /// Why the backup failed.
 #[derive(Debug, thiserror::Error)]

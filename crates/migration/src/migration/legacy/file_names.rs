@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::datafile::reader::{Source, identify};
-use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::hard_links::break_database_hard_links;
 use crate::migration::progress::{Control, MigrationEvent};
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::{self, Access, OpenError};
+use aspen_base::fs::{durable, names};
 
 /// Gives the file `from` the free name `to`, durably.
 pub(in crate::migration) fn rename(

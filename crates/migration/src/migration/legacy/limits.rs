@@ -18,19 +18,19 @@ const MAX_SQLITE_VALUE_BYTES: u64 = 1_000_000_000;
 
 /// The figures of the data that decide which limits matter.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DataShape {
+pub struct DataShape {
     /// The length of a legacy snapshot: all rows as JSON.
-    pub(crate) snapshot_bytes: u64,
+    pub snapshot_bytes: u64,
     /// The number of voters and learners.
-    pub(crate) members: usize,
+    pub members: usize,
     /// The number of pairs in the largest `SetMulti` that the Raft log still holds.
-    pub(crate) most_pairs: usize,
+    pub most_pairs: usize,
 }
 
 /// A limit of the legacy release, with the figures of this data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "limit", rename_all = "snake_case")]
-pub(crate) enum LegacyLimit {
+pub enum LegacyLimit {
     /// On redb, a restart after a snapshot loses writes.
     RedbSnapshot,
     /// On SQLite, a `SetMulti` has at most [`MAX_PAIRS`].
@@ -42,7 +42,7 @@ pub(crate) enum LegacyLimit {
 }
 
 /// The limits that `data` exceeds, or may come to exceed, on the legacy `backend`.
-pub(crate) fn limits(backend: FileKind, data: DataShape) -> Vec<LegacyLimit> {
+pub fn limits(backend: FileKind, data: DataShape) -> Vec<LegacyLimit> {
     let DataShape {
         snapshot_bytes,
         members,

@@ -10,7 +10,7 @@
 
 pub(super) mod clear_ttls;
 pub(super) mod file_names;
-pub(crate) mod limits;
+pub mod limits;
 mod read_raft_log;
-pub(crate) mod rollback_to_legacy;
+pub mod rollback_to_legacy;
 pub(crate) mod take_over_raft_log;

@@ -7,12 +7,12 @@ use crate::migration::MigrationError;
 use crate::migration::detect::raft_log::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::error::step::RaftLogError;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::model::digest::Digester;
-use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
-use crate::model::raft_metadata::{self, LogId};
 use crate::redb::build::raft_log::{self, LogContents};
 use crate::redb::read::EntryScan;
 use crate::rows::sink::StopScan;
+use aspen_base::model::digest::Digester;
+use aspen_base::model::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
+use aspen_base::model::raft_metadata::{self, LogId};
 
 /// After this many entries, the stop flag is checked and progress is reported.
 const ENTRIES_PER_REPORT: u64 = 1_000;

@@ -19,24 +19,26 @@ use std::path::{Path, PathBuf};
 use super::limits::{DataShape, LegacyLimit, limits};
 use crate::datafile::reader::Source;
 use crate::datafile::writer::for_legacy::snapshot_length;
-use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Converted, IfExists, file_for_copy, rename_into_place};
 use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
-use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK};
-use crate::model::raft_metadata::{self, LogId, RecordError};
 use crate::redb::build::v2;
 use crate::redb::read::EntryScan;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::sink::StopScan;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::entry::{
+    COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK,
+};
+use aspen_base::model::raft_metadata::{self, LogId, RecordError};
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
 #[derive(Debug, Default)]
-pub(crate) struct CheckedLog {
+pub struct CheckedLog {
     vote: Option<Vote>,
     /// The number of pairs in the log's largest `SetMulti`.
     most_pairs: usize,
@@ -80,7 +82,7 @@ impl CheckedLog {
     /// # Errors
     /// When the log is unreadable or corrupt, was not closed cleanly, is missing although its
     /// write-ahead log exists, or holds writes or membership changes after that entry.
-    pub(crate) fn beside(
+    pub fn beside(
         source: &Path,
         applied: Option<LogId>,
         control: &Control<'_>,
@@ -208,7 +210,7 @@ pub(crate) fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
 /// # Errors
 /// When anything fails or `control` says to stop. Neither file is there then, unless the state
 /// machine stays at `target` (see [`Converted::publish_to`]). In that case its log stays too.
-pub(crate) fn publish(
+pub fn publish(
     converted: Converted,
     target: &Path,
     log: &CheckedLog,

@@ -37,10 +37,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
-use crate::config::values::BackupKind;
 use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::convert::source_file::SourceFile;
 use crate::migration::convert::{
@@ -53,6 +50,9 @@ use crate::redb::build::raft_log::{self, LogWriter};
 use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 use crate::rows::write_error::TargetError;
+use aspen_base::config::values::BackupKind;
+use aspen_base::fs::durable;
+use aspen_base::fs::temporary_file::TemporaryFile;
 
 /// Fixed part of a log's size: an empty log takes 1.6 MB in redb.
 const FIXED_BYTES: u64 = 2 << 20;

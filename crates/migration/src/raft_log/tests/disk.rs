@@ -7,8 +7,8 @@ use std::sync::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
 use super::*;
-use crate::fs::names;
 use crate::redb::locked_file::LockedFile;
+use aspen_base::fs::names;
 
 /// The faults that a test injects into the file below redb.
 #[derive(Debug, Default)]

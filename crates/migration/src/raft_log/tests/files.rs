@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use redb::{Database, TableDefinition};
 
 use super::*;
-use crate::os::exit::Exit;
 use crate::redb::tables;
+use aspen_base::os::exit::Exit;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(tables::RAFT_LOG);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);
@@ -41,7 +41,7 @@ fn refused(path: &Path, exit: Exit, words: &[&str]) {
 #[test]
 fn a_missing_log_is_made_for_its_owner_alone_and_no_leftover_is_in_its_way() {
     let (dir, path) = log_path();
-    let leftover = crate::fs::names::temporary(&path);
+    let leftover = aspen_base::fs::names::temporary(&path);
     std::fs::write(leftover, "half").unwrap();
     let log = open(&path);
     assert_eq!(log.bounds(), Bounds::default());
@@ -103,11 +103,12 @@ fn a_truncated_file_is_an_error() {
 fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
     let entry = |index| entry(1, index, 10).encode().unwrap();
     let (zero, one, two) = (entry(0), entry(1), entry(2));
-    let purged = crate::model::raft_metadata::encode_position("x", id(1, 0)).unwrap();
+    let purged = aspen_base::model::raft_metadata::encode_position("x", id(1, 0)).unwrap();
     let purged: [(&str, &[u8]); 1] = [("last_purged_log_id", &purged)];
     type Case<'a> = (&'a [(u64, &'a [u8])], &'a [(&'a str, &'a [u8])], &'a str);
     let highest = entry(u64::MAX);
-    let almost = crate::model::raft_metadata::encode_position("x", id(1, u64::MAX - 1)).unwrap();
+    let almost =
+        aspen_base::model::raft_metadata::encode_position("x", id(1, u64::MAX - 1)).unwrap();
     let almost: [(&str, &[u8]); 1] = [("last_purged_log_id", &almost)];
     let cases: [Case<'_>; 8] = [
         (&[(0, &zero), (2, &two)], &[], "entry 1 is missing"),
@@ -179,8 +180,8 @@ fn a_corrupt_entry_between_others_is_named_when_it_is_read() {
 
 #[test]
 fn positions_are_read_bare_and_as_options_and_leftovers_of_a_purge_are_passed_over() {
-    let bare = crate::model::raft_metadata::encode_position("x", id(1, 1)).unwrap();
-    let option = crate::model::raft_metadata::encode_last_applied(Some(id(1, 1))).unwrap();
+    let bare = aspen_base::model::raft_metadata::encode_position("x", id(1, 1)).unwrap();
+    let option = aspen_base::model::raft_metadata::encode_last_applied(Some(id(1, 1))).unwrap();
     let encoded: Vec<_> = (0..4).map(|i| entry(1, i, 10).encode().unwrap()).collect();
     let entries: Vec<_> = (0..4).zip(encoded.iter().map(|bytes| &**bytes)).collect();
     for bytes in [&bare, &option] {

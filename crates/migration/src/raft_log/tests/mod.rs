@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::model::entry::{Payload, Request};
+use aspen_base::model::entry::{Payload, Request};
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::of(term, 1, index)

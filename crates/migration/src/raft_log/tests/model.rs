@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::disk::{Faults, copy_of};
 use super::*;
-use crate::model::entry::Vote;
+use aspen_base::model::entry::Vote;
 
 #[derive(Clone, Debug)]
 enum Step {

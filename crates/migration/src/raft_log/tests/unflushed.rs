@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::disk::{Faults, copy_of};
 use super::*;
-use crate::fs::names;
-use crate::model::entry::Vote;
-use crate::os::exit::Exit;
 use crate::redb::header::{HEADER_BYTES, Header};
+use aspen_base::fs::names;
+use aspen_base::model::entry::Vote;
+use aspen_base::os::exit::Exit;
 
 /// More entries than the WAL has room for, at one page each.
 const MANY: u64 = 10_000;

@@ -163,10 +163,10 @@ macro_rules! functions {
             database: &$redb::Database,
             expected_rows: u64,
             control: &CopyControl<'_>,
-        ) -> Result<$crate::model::digest::RowsDigest, TargetError> {
+        ) -> Result<aspen_base::model::digest::RowsDigest, TargetError> {
             let found = with_context("read back", path, || {
                 let read = database.begin_read()?;
-                let mut digester = $crate::model::digest::Digester::default();
+                let mut digester = aspen_base::model::digest::Digester::default();
                 let mut done = 0_u64;
                 for row in read.open_table(KV)?.iter()? {
                     let (key, value) = row?;

@@ -11,9 +11,9 @@
 use serde::Deserializer as _;
 use serde::de::{MapAccess, Visitor};
 
-use crate::model::digest::{Digester, RowsDigest};
-use crate::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 use crate::rows::expected::Records;
+use aspen_base::model::digest::{Digester, RowsDigest};
+use aspen_base::model::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
 
 /// The snapshot's key in its table.
 pub(crate) const KEY: &str = "current";
@@ -105,7 +105,9 @@ impl<'de> Visitor<'de> for DigestOfPairs {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::model::raft_metadata::{StoredMembership, encode_last_applied, encode_membership};
+    use aspen_base::model::raft_metadata::{
+        StoredMembership, encode_last_applied, encode_membership,
+    };
 
     #[test]
     fn a_missing_record_is_encoded_as_an_empty_one() {

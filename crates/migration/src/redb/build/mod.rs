@@ -17,4 +17,4 @@ pub(crate) mod common;
 pub(crate) mod legacy_snapshot;
 pub(crate) mod raft_log;
 pub(crate) mod v2;
-pub(crate) mod v3;
+pub mod v3;

@@ -10,9 +10,9 @@ use super::v3::{
     RAFT_LOG, RAFT_META, begin, finish, open, open_checked, read_records, with_context,
     write_records,
 };
-use crate::model::digest::{Digester, RowsDigest};
 use crate::rows::expected::Records;
 use crate::rows::write_error::TargetError;
+use aspen_base::model::digest::{Digester, RowsDigest};
 
 /// The contents of a Raft log that are compared to verify a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

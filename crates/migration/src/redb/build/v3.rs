@@ -11,10 +11,6 @@ use redb::{
     TableDefinition,
 };
 
-use crate::model::checksum::{CHECKSUM, RowSum};
-use crate::model::digest::Digester;
-use crate::model::expiry::Expiries;
-use crate::model::idempotency;
 use crate::redb::locked_file::LockedFile;
 use crate::redb::{expiry, tables};
 use crate::rows::control::{CopyControl, VerifiedPart};
@@ -22,6 +18,10 @@ use crate::rows::expected::{Expected, Records, compare_records};
 use crate::rows::metadata::Metadata;
 use crate::rows::stream::Feed;
 use crate::rows::write_error::TargetError;
+use aspen_base::model::checksum::{CHECKSUM, RowSum};
+use aspen_base::model::digest::Digester;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::idempotency;
 
 super::common::functions!(redb, std::convert::identity, LockedFile::new, ?);
 
@@ -32,7 +32,7 @@ pub(crate) const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
 
 /// Builds a state machine in the empty `file`: the pairs and idempotent writes of `feed`, the records
 /// and TTLs of `metadata`, and the row checksum if `feed` has computed a sum.
-pub(crate) fn build(
+pub fn build(
     path: &Path,
     file: &File,
     mut feed: Feed,
@@ -62,7 +62,7 @@ fn checksum(metadata: &Metadata, rows: RowSum) -> Records {
 }
 
 /// Makes an empty state machine in the empty `file`.
-pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> {
+pub fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> {
     with_context("create", path, || {
         let database = open(file)?;
         create_tables(
@@ -112,7 +112,7 @@ fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::E
 
 /// Verifies redb's page checksums, and compares the pairs, the metadata, the TTLs and the idempotent
 /// writes with `expected`.
-pub(crate) fn verify(
+pub fn verify(
     path: &Path,
     file: &File,
     expected: Expected<'_>,

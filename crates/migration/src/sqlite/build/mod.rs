@@ -23,28 +23,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-pub(crate) use self::verify::{Purpose, Unverified};
+pub use self::verify::{Purpose, Unverified};
 use super::schema::Roots;
 use super::vfs::checked_pages;
-use crate::model::checksum::{CHECKSUM, RowSum};
-use crate::os::throttle;
 use crate::rows::metadata::Metadata;
 use crate::rows::stream::Feed;
 use crate::rows::write_error::TargetError;
 use crate::sqlite;
+use aspen_base::model::checksum::{CHECKSUM, RowSum};
+use aspen_base::os::throttle;
 
 /// Page cache while the copy is made. Rows arrive in key order, so only the pages from the root to
 /// the last leaf of each tree are needed again. A cache that is larger than the processor's
 /// cache makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
 /// Bytes at the end of the file where SQLite may still have pages to write: twice its page cache.
-pub(crate) const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
+pub const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
 /// SQLite instructions between two checks of the stop flag: some hundred rows.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 1_000;
 
 /// Makes the tables in the empty file `path`, and fills them. The rows may come in any order, but key order
 /// is several times faster.
-pub(crate) fn build(
+pub fn build(
     path: &Path,
     purpose: Purpose,
     mut feed: Feed,
@@ -89,7 +89,7 @@ fn create_tables(path: &Path) -> Result<Roots, TargetError> {
 }
 
 /// Makes an empty state machine in the empty file `path`.
-pub(crate) fn create_empty(path: &Path) -> Result<(), TargetError> {
+pub fn create_empty(path: &Path) -> Result<(), TargetError> {
     let failed = TargetError::sqlite("create", path);
     let connection = sqlite::connect(path, flags()).map_err(failed)?;
     prepare(&connection).map_err(failed)?;
@@ -105,7 +105,7 @@ fn flags() -> OpenFlags {
 }
 
 /// Sets up the connection for fast writing without a journal, and creates the tables.
-pub(crate) fn prepare(connection: &Connection) -> rusqlite::Result<()> {
+pub fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
     checked_pages::reserve(connection)?;
     write_without_journal(connection)?;

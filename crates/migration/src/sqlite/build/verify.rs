@@ -21,12 +21,6 @@ use rusqlite::types::ValueRef;
 
 use super::search::SearchSample;
 use super::{close, error_or_stopped, rest_or_stop};
-use crate::fs::durable::{self, DurableError};
-use crate::model::checksum::RowSum;
-use crate::model::digest::{Digester, RowBatch, RowsDigest};
-use crate::model::idempotency;
-use crate::os::system_resources::memory;
-use crate::os::threads;
 use crate::rows::control::{CopyControl, VerifiedPart};
 use crate::rows::expected::{Expected, compare_records};
 use crate::rows::read_error::SourceError;
@@ -35,6 +29,12 @@ use crate::sqlite::tree_check::{STEPS_PER_CALL, TreeCheck, first_defect};
 use crate::sqlite::vfs::checked_pages::{self, OnMismatch, Place};
 use crate::sqlite::vfs::{ScanRole, with_large_scan};
 use crate::sqlite::{self, Access, OpenError};
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::digest::{Digester, RowBatch, RowsDigest};
+use aspen_base::model::idempotency;
+use aspen_base::os::system_resources::memory;
+use aspen_base::os::threads;
 
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.
@@ -50,7 +50,7 @@ const INDEX: &str = "SELECT rowid, key FROM state_machine_kv \
 
 /// What a copy is made for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     /// A node will open it, so it is in WAL mode.
     StateMachine,
     /// It is not in WAL mode, so SQLite can read it without creating files beside it, for example in a
@@ -61,7 +61,7 @@ pub(crate) enum Purpose {
 /// A file that the loader has written. Unless [`verify`](Self::verify) passes, the file is emptied when
 /// this value is dropped.
 #[must_use]
-pub(crate) struct Unverified {
+pub struct Unverified {
     path: PathBuf,
     /// `None` once the file is verified.
     file: Option<File>,
@@ -113,7 +113,7 @@ impl Unverified {
     }
 
     /// Compares the whole copy with `expected`.
-    pub(crate) fn verify(
+    pub fn verify(
         mut self,
         expected: Expected<'_>,
         control: &CopyControl<'_>,

@@ -31,14 +31,14 @@ use std::panic::resume_unwind;
 use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
-use crate::model::checksum::RowSum;
-use crate::model::digest::{Digester, RowBatch};
-use crate::os::system_resources::memory;
-use crate::os::threads;
 use crate::rows::sink::StopScan;
 use crate::sqlite::tree_check::first_defect;
 use crate::sqlite::vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::sqlite::{KV, SEARCH_INDEX};
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::digest::{Digester, RowBatch};
+use aspen_base::os::system_resources::memory;
+use aspen_base::os::threads;
 
 /// The row sum of the pairs of an intact file, or the first defect.
 pub(crate) type SumOrDefect = Result<RowSum, String>;
@@ -107,10 +107,7 @@ impl SqliteReader {
 
     /// Like `check_sequentially`, but on one thread and within this reader's transaction, for a database
     /// that is in use. Calls `stopped` twice for each pair.
-    pub(crate) fn check_in_use(
-        &self,
-        stopped: &dyn Fn() -> bool,
-    ) -> Result<SumOrDefect, SqliteError> {
+    pub fn check_in_use(&self, stopped: &dyn Fn() -> bool) -> Result<SumOrDefect, SqliteError> {
         match self.check_structure(ScanRole::default())? {
             Some(defect) => Ok(Err(defect)),
             None => Ok(self.index_matches_table(ScanRole::default(), stopped)?.0),

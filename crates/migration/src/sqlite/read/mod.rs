@@ -34,14 +34,14 @@ use super::schema::Roots;
 use super::tree_check::TreeCheck;
 use super::vfs::{vfs, vfs_without_locks};
 use super::{OpenError, schema, wal_matches_database};
-use crate::fs::{durable, names, shell_quote};
-use crate::model::checksum::RowSum;
-use crate::model::digest::RowsDigest;
-use crate::model::expiry::Expiries;
-use crate::os::exit::Exit;
-use crate::os::system_resources::memory;
 use crate::rows::sink::{IdempotentSink, RowSink, StopScan};
 use crate::sqlite;
+use aspen_base::fs::{durable, names, shell_quote};
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::digest::RowsDigest;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::system_resources::memory;
 
 /// How every source is opened.
 const READ_ONLY: OpenFlags =
@@ -105,7 +105,7 @@ impl SqliteError {
 
 /// A state machine opened for reading only.
 #[derive(Debug)]
-pub(crate) struct SqliteReader {
+pub struct SqliteReader {
     path: PathBuf,
     connection: Connection,
     tree_check: TreeCheck,
@@ -149,7 +149,7 @@ impl SqliteReader {
 
     /// Makes a reader from a `connection` to `path` that has begun a transaction. `should_stop` is called
     /// during each long statement, and interrupts the statement by returning true.
-    pub(crate) fn from_transaction(
+    pub fn from_transaction(
         mut connection: Connection,
         path: &Path,
         should_stop: impl FnMut() -> bool + Send + 'static,
@@ -200,7 +200,7 @@ impl SqliteReader {
         self.context(bytes).map(i64::unsigned_abs)
     }
 
-    pub(crate) fn rows(&self) -> Result<u64, SqliteError> {
+    pub fn rows(&self) -> Result<u64, SqliteError> {
         if let Some(rows) = self.rows.get() {
             return Ok(rows);
         }
@@ -213,7 +213,7 @@ impl SqliteReader {
         self.checked_pairs.get()
     }
 
-    pub(crate) fn meta(&self) -> Result<BTreeMap<String, Vec<u8>>, SqliteError> {
+    pub fn meta(&self) -> Result<BTreeMap<String, Vec<u8>>, SqliteError> {
         self.context(sqlite::metadata(&self.connection))
     }
 
@@ -230,7 +230,7 @@ impl SqliteReader {
 
     /// Hands every row to `sink`, in key order. This may need random reads, which are slow for a
     /// large file.
-    pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
+    pub fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
         const BY_KEY: &str = "SELECT key, value, rowid FROM state_machine_kv ORDER BY key";
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
     }
@@ -311,11 +311,11 @@ impl SqliteReader {
         Ok(())
     }
 
-    pub(crate) fn expiries(&self) -> Result<Expiries, SqliteError> {
+    pub fn expiries(&self) -> Result<Expiries, SqliteError> {
         self.context(sqlite::expiry::read_all(&self.connection))
     }
 
-    pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SqliteError> {
+    pub fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SqliteError> {
         self.context(sqlite::scan_idempotency(&self.connection, sink))
     }
 
@@ -323,7 +323,7 @@ impl SqliteReader {
         self.context(sqlite::value_of(&self.connection, key))
     }
 
-    pub(crate) fn connection(&self) -> &Connection {
+    pub fn connection(&self) -> &Connection {
         &self.connection
     }
 

@@ -9,13 +9,13 @@ use std::io;
 use std::path::Path;
 
 use super::{SqliteError, SqliteReader};
-use crate::fs::durable;
-use crate::os::system_resources::memory;
 use crate::rows::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
 use crate::rows::order_hash::OrderHash;
 use crate::rows::read_error::{LONGEST_LEAF_BYTES, Unsortable};
 use crate::rows::sink::{RowSink, StopScan};
 use crate::sqlite::vfs::with_large_reads;
+use aspen_base::fs::durable;
+use aspen_base::os::system_resources::memory;
 
 /// How many rows are sampled to estimate whether a table is in key order.
 const SAMPLED_ROWS: u32 = 200;
@@ -42,7 +42,7 @@ const ESTIMATE_SEEKS: &str = "
 impl SqliteReader {
     /// Estimates whether sorting the rows is faster than letting SQLite read them in key order.
     /// False if the estimate fails.
-    pub(crate) fn is_worth_sorting(&self) -> bool {
+    pub fn is_worth_sorting(&self) -> bool {
         self.bytes().is_ok_and(|bytes| !memory::can_hold(bytes))
             && self.is_scattered().unwrap_or(false)
     }
@@ -106,7 +106,7 @@ impl SqliteReader {
     /// # Errors
     /// When the rows cannot be sorted, or `stopped` returns true during the sorting. The rows that
     /// `sink` received are then useless.
-    pub(crate) fn scan_sorted(
+    pub fn scan_sorted(
         &self,
         stopped: &dyn Fn() -> bool,
         sink: RowSink<'_>,

@@ -21,11 +21,11 @@ use self::pairs::SavedPairs;
 use super::pages::PageFile;
 use super::trees::Column;
 use super::{IDEMPOTENCY, KV, META, expiry};
-use crate::model::checksum::RowSum;
-use crate::model::expiry::Expiries;
 use crate::rows::metadata::Metadata;
 use crate::rows::salvaged::{OtherTables, Salvaged, SalvagedSink, compare_with_checksum};
 use crate::rows::sink::StopScan;
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::expiry::Expiries;
 
 pub(crate) fn salvage(file: &PageFile<'_>, sink: SalvagedSink<'_>) -> Result<Salvaged, StopScan> {
     let layout = FileLayout::read(file);

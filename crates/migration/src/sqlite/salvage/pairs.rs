@@ -10,12 +10,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::layout::{FileLayout, KV_INDEX};
-use crate::model::checksum::RowSum;
 use crate::rows::salvaged::LostKeys;
 use crate::rows::sink::{RowSink, StopScan};
 use crate::sqlite::KV;
 use crate::sqlite::pages::PageNumber;
 use crate::sqlite::trees::{Column, TreeRow};
+use aspen_base::model::checksum::RowSum;
 
 /// The passes over the leaves, in order. Each pass saves the rows with this `(is_suspect, is_unconfirmed)`.
 const PASSES: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];

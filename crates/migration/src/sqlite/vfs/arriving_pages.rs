@@ -7,7 +7,7 @@ use super::page_checksum::{LOCK_PAGE, PAGE_BYTES, is_intact, is_kept};
 
 /// Is given the bytes of a database in order, and verifies each page as soon as the page is complete.
 #[derive(Default)]
-pub(crate) struct ArrivingPages {
+pub struct ArrivingPages {
     count: u32,
     /// What has arrived of the next page.
     page: Vec<u8>,
@@ -15,7 +15,7 @@ pub(crate) struct ArrivingPages {
 }
 
 impl ArrivingPages {
-    pub(crate) fn add(&mut self, mut bytes: &[u8]) {
+    pub fn add(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.has_failed {
             let (part, rest) = bytes.split_at(bytes.len().min(PAGE_BYTES - self.page.len()));
             self.page.extend_from_slice(part);
@@ -34,7 +34,7 @@ impl ArrivingPages {
 
     /// Whether the bytes so far are whole pages that all match their checksums. False for a file without
     /// page checksums.
-    pub(crate) fn are_intact(&self) -> bool {
+    pub fn are_intact(&self) -> bool {
         self.count > 0 && self.page.is_empty() && !self.has_failed
     }
 }

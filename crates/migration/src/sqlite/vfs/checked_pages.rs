@@ -39,13 +39,13 @@ thread_local! {
 }
 
 /// The number of the page whose wrong checksum made a statement fail on this thread since the last call.
-pub(crate) fn take_failed_page() -> Option<u32> {
+pub fn take_failed_page() -> Option<u32> {
     FAILED_PAGE.take()
 }
 
 /// What a read does with a page whose checksum is wrong.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnMismatch {
+pub enum OnMismatch {
     Ignore,
     /// The statement fails with `SQLITE_IOERR_DATA`.
     Fail,
@@ -55,7 +55,7 @@ pub(crate) enum OnMismatch {
 
 /// The file and the byte offset at which a page begins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Place {
+pub enum Place {
     Database(i64),
     Wal(i64),
 }
@@ -69,13 +69,13 @@ pub(crate) fn reserve(connection: &Connection) -> rusqlite::Result<()> {
 }
 
 /// Gives each page that `connection` writes a checksum. Call it again after a switch to WAL mode.
-pub(crate) fn write_checksums(connection: &Connection) -> rusqlite::Result<()> {
+pub fn write_checksums(connection: &Connection) -> rusqlite::Result<()> {
     wrap_files(connection, MAIN).map(drop)
 }
 
 /// From this call on, verifies each page that `connection` reads from the database with the name `schema`.
 /// Returns whether that database has page checksums. No transaction may be open.
-pub(crate) fn verify_reads(
+pub fn verify_reads(
     connection: &Connection,
     schema: &CStr,
     on_mismatch: OnMismatch,
@@ -91,7 +91,7 @@ pub(crate) fn verify_reads(
 
 /// Takes the pages that [`OnMismatch::Record`] has noted. Each comes with the reserved bytes that would
 /// make its checksum valid for the content that was read.
-pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<Place, ReservedBytes> {
+pub fn take_mismatches(connection: &Connection) -> BTreeMap<Place, ReservedBytes> {
     let file = file_of(connection, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER).ok();
     // SAFETY: the file is of `connection`, which no other thread uses.
     let wrapper = file.and_then(|file| unsafe { find_wrapper(file) });
@@ -102,11 +102,7 @@ pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<Place, Reserv
 /// same file. This changes only bytes that SQLite ignores, and keeps the checksum of a frame valid, so it
 /// needs no lock. The transaction that has read the page must still be open, so that no other content can
 /// take the page's place.
-pub(crate) fn renew(
-    writer: &Connection,
-    place: Place,
-    bytes: &ReservedBytes,
-) -> rusqlite::Result<()> {
+pub fn renew(writer: &Connection, place: Place, bytes: &ReservedBytes) -> rusqlite::Result<()> {
     let (which, at) = match place {
         Place::Database(at) => (ffi::SQLITE_FCNTL_FILE_POINTER, at),
         Place::Wal(at) => (ffi::SQLITE_FCNTL_JOURNAL_POINTER, at),
@@ -121,7 +117,7 @@ pub(crate) fn renew(
 }
 
 /// Whether the database has page checksums, by the header that `connection` has read last.
-pub(crate) fn are_kept(connection: &Connection, schema: &CStr) -> rusqlite::Result<bool> {
+pub fn are_kept(connection: &Connection, schema: &CStr) -> rusqlite::Result<bool> {
     Ok(
         pragma::<c_int>(connection, schema, "page_size")? == length(PAGE_BYTES)
             && reserved_bytes(connection, schema, -1)? == length(RESERVED_BYTES),

@@ -15,8 +15,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use nix::libc;
 
-use crate::fs::durable;
-use crate::os::buffer;
+use aspen_base::fs::durable;
+use aspen_base::os::buffer;
 
 /// Bytes of the pieces of [`with_large_reads`].
 const PIECE_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ thread_local! {
 ///
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
-pub(crate) fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
+pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
     with_large_scan(ScanRole::default(), work)
 }
 

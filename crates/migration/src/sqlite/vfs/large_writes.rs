@@ -40,9 +40,7 @@ thread_local! {
 ///
 /// # Errors
 /// When `work` fails, or a piece cannot be written.
-pub(crate) fn with_large_writes<T>(
-    work: impl FnOnce() -> rusqlite::Result<T>,
-) -> rusqlite::Result<T> {
+pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
     // End the joining also after a panic: the descriptor may soon belong to another file.
     let _end = DropGuard::new((), |()| TAIL.set(None));
     TAIL.set(Some(FileTail::default()));

@@ -21,12 +21,12 @@
 //! - `large_reads`, `large_writes`: read and write a database in pieces of 1 MiB.
 //! - `queued_writes`: the thread that performs the writes of `large_writes`.
 
-pub(crate) mod arriving_pages;
-pub(crate) mod checked_pages;
+pub mod arriving_pages;
+pub mod checked_pages;
 mod large_reads;
 mod large_writes;
 mod own_files;
-pub(crate) mod page_checksum;
+pub mod page_checksum;
 mod queued_writes;
 #[cfg(test)]
 mod tests;
@@ -45,12 +45,12 @@ use nix::fcntl::OFlag;
 use nix::libc::{self, off_t};
 use rusqlite::ffi;
 
-pub(crate) use self::large_reads::with_large_reads;
+pub use self::large_reads::with_large_reads;
 pub(crate) use self::large_reads::{ScanRole, with_large_scan};
-pub(crate) use self::large_writes::with_large_writes;
-use crate::fs::directory_handle::{self, DirectoryEntry};
-use crate::fs::durable::{self, FILE_MODE};
-use crate::os::system_resources::Exhausted;
+pub use self::large_writes::with_large_writes;
+use aspen_base::fs::directory_handle::{self, DirectoryEntry};
+use aspen_base::fs::durable::{self, FILE_MODE};
+use aspen_base::os::system_resources::Exhausted;
 
 const VFS: &CStr = c"aspen";
 const VFS_WITHOUT_LOCKS: &CStr = c"aspen-none";
@@ -65,7 +65,7 @@ thread_local! {
 }
 
 /// Whether a read of SQLite has failed on this thread since the last call.
-pub(crate) fn take_failed_read() -> bool {
+pub fn take_failed_read() -> bool {
     HAS_FAILED_READ.take()
 }
 
@@ -248,7 +248,7 @@ extern "C" fn keep_owner(_: c_int, _: libc::uid_t, _: libc::gid_t) -> c_int {
 unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a C string, and a pointer for the descriptor.
     let (path, descriptor) = unsafe { (path_of(path), &mut *descriptor) };
-    let opened = directory_handle::open_to_read(crate::fs::durable::parent(path));
+    let opened = directory_handle::open_to_read(aspen_base::fs::durable::parent(path));
     *descriptor = to_syscall_result(opened.map(|dir| dir.into_raw_fd()));
     match *descriptor {
         -1 => ffi::SQLITE_CANTOPEN,

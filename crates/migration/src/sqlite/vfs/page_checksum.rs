@@ -11,21 +11,21 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A file has page checksums if its pages have this size, and each has [`RESERVED_BYTES`] reserved bytes.
-pub(crate) const PAGE_BYTES: usize = 4096;
-pub(crate) const RESERVED_BYTES: usize = 16;
+pub const PAGE_BYTES: usize = 4096;
+pub const RESERVED_BYTES: usize = 16;
 pub(super) const CHECKSUM_AT: usize = PAGE_BYTES - RESERVED_BYTES;
 /// Where the file's header has the size of a page, and the number of reserved bytes.
 const PAGE_BYTES_AT: usize = 16;
 const RESERVED_BYTES_AT: usize = 20;
 
 /// SQLite locks bytes of the page at 1 GiB, and never stores anything in it. So it has no checksum.
-pub(crate) const LOCK_PAGE: u32 = (1 << 18) + 1;
+pub const LOCK_PAGE: u32 = (1 << 18) + 1;
 
 pub(super) type Page = [u8; PAGE_BYTES];
 type Checksum = [u8; 8];
 
 /// Whether the file that begins with `header` has page checksums.
-pub(crate) fn is_kept(header: &[u8]) -> bool {
+pub fn is_kept(header: &[u8]) -> bool {
     let Some(&[high, low, .., reserved]) = header.get(PAGE_BYTES_AT..=RESERVED_BYTES_AT) else {
         return false;
     };
@@ -46,12 +46,12 @@ fn compute(number: u32, page: &[u8]) -> Checksum {
 }
 
 /// Stores the checksum in a page of [`PAGE_BYTES`].
-pub(crate) fn seal(number: u32, page: &mut [u8]) {
+pub fn seal(number: u32, page: &mut [u8]) {
     let checksum = compute(number, page);
     page[CHECKSUM_AT..][..checksum.len()].copy_from_slice(&checksum);
 }
 
-pub(crate) fn is_intact(number: u32, page: &[u8]) -> bool {
+pub fn is_intact(number: u32, page: &[u8]) -> bool {
     page.len() == PAGE_BYTES && page[CHECKSUM_AT..].starts_with(&compute(number, page))
 }
 

@@ -9,7 +9,7 @@ use std::panic::resume_unwind;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use crate::os::threads;
+use aspen_base::os::threads;
 
 /// How many writes may wait. Most are single pages that follow a large piece.
 const MAX_WAITING: usize = 8;

@@ -6,8 +6,8 @@ use std::path::Path;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{install, large_writes, vfs, vfs_without_locks, with_large_writes};
-use crate::fs::directory_handle::HeldDirectory;
 use crate::sqlite;
+use aspen_base::fs::directory_handle::HeldDirectory;
 
 const WRITE: &str = "CREATE TABLE t(x); PRAGMA journal_mode = WAL; INSERT INTO t VALUES (1)";
 

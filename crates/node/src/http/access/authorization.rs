@@ -17,9 +17,9 @@ use tokio::sync::watch;
 
 use super::refusals;
 use super::rights::{OpenAccess, OpenKeys, Origin, Permission, TokenRole, allows, foreign_key};
-use crate::config::settings::HttpSection;
-use crate::config::values::Secret;
 use crate::http::messages::error::{ApiError, Code};
+use aspen_base::config::settings::HttpSection;
+use aspen_base::config::values::Secret;
 
 type Sha256 = [u8; SHA256_OUTPUT_LEN];
 

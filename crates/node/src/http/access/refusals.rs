@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::telemetry::events;
-use crate::telemetry::rate_limit::{LogDecision, ReasonLimit};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::rate_limit::{LogDecision, ReasonLimit};
 
 /// The name for requests without a known token. No client can have it.
 pub(super) const UNKNOWN: &str = "(unknown)";

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
-use crate::config::settings::HttpSection;
+use aspen_base::config::settings::HttpSection;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
 #[derive(Clone)]
-pub(crate) struct ListenerAccess(Arc<AccessRules>);
+pub struct ListenerAccess(Arc<AccessRules>);
 
 struct AccessRules {
     tls: Option<ListenerTls>,
@@ -27,7 +27,7 @@ impl ListenerAccess {
     ///
     /// # Errors
     /// When the certificate or its key cannot be used.
-    pub(crate) fn from_section(settings: &HttpSection) -> Result<(Self, Vec<String>), TlsError> {
+    pub fn from_section(settings: &HttpSection) -> Result<(Self, Vec<String>), TlsError> {
         let (tls, warnings) = match settings.tls() {
             Some((certificate, key)) => {
                 let (tls, warnings) = ListenerTls::load(certificate, key)?;

@@ -3,9 +3,9 @@
 //! A known token has the rights of its [`TokenRole`], wherever it comes from. Any other request has
 //! those that [`OpenAccess`] gives to its [`Origin`]. The tests have the result for every route.
 
-use crate::config::settings::{ClientSection, HttpSection};
 use crate::http::routes::legacy::paths as legacy_paths;
-use crate::model::entry::Plain;
+use aspen_base::config::settings::{ClientSection, HttpSection};
+use aspen_base::model::entry::Plain;
 
 pub(super) enum TokenRole {
     Admin,

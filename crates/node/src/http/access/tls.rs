@@ -12,9 +12,9 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use tokio_rustls::TlsAcceptor;
 
-pub(crate) use crate::net::certificate::TlsError;
-use crate::net::certificate::{self, SettingNames};
-use crate::telemetry::counters;
+pub(crate) use aspen_base::net::certificate::TlsError;
+use aspen_base::net::certificate::{self, SettingNames};
+use aspen_base::telemetry::counters;
 
 /// The TLS configuration that a listener uses for new connections.
 pub(crate) struct ListenerTls(RwLock<Arc<ServerConfig>>);

@@ -59,10 +59,10 @@ use crate::http::messages::event_stream;
 use crate::http::messages::requester::Arrival;
 use crate::http::middleware::request_guard::RequestGuard;
 use crate::http::routes::legacy::error::refusal_for;
-use crate::net::lingering_close::{Drain, LINGER_TIME};
-use crate::os::client_socket::ClientSocket;
-use crate::protocol::api::watch;
-use crate::telemetry::Chain;
+use aspen_base::net::lingering_close::{Drain, LINGER_TIME};
+use aspen_base::os::client_socket::ClientSocket;
+use aspen_base::protocol::api::watch;
+use aspen_base::telemetry::Chain;
 
 /// Maximum bytes of a request's line and headers together, as in most servers.
 pub(super) const MAX_HEAD: usize = 16 * 1024;

@@ -40,9 +40,9 @@ use super::access::reload_tls_and_tokens::ListenerAccess;
 use super::messages::error::Code;
 use super::messages::limits;
 use super::middleware::request_guard::RequestGuard;
-use crate::os::client_socket::ClientSocket;
-use crate::telemetry::rate_limit::RateLimit;
-use crate::telemetry::{counters, events};
+use aspen_base::os::client_socket::ClientSocket;
+use aspen_base::telemetry::rate_limit::RateLimit;
+use aspen_base::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));

@@ -16,8 +16,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::config::settings::{ClientTable, HttpSection};
-use crate::config::values::Secret;
+use aspen_base::config::settings::{ClientTable, HttpSection};
+use aspen_base::config::values::Secret;
 
 /// After this long without an event a test has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,10 +1,10 @@
-//! Encodes [`Changes`](crate::protocol::api::watch::Changes) piece by piece, straight from the
+//! Encodes [`Changes`](aspen_base::protocol::api::watch::Changes) piece by piece, straight from the
 //! history. So a watcher that does not read holds one piece, however large the values are.
 
 use std::io::{self, Write as _};
 
 use crate::raft::ChangeBatch;
-use crate::telemetry::counters;
+use aspen_base::telemetry::counters;
 
 /// A piece ends at about this size.
 const PIECE_BYTES: usize = 16 << 10;

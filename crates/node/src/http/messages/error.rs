@@ -12,13 +12,13 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::build_response;
-use crate::input::excerpt::excerpt;
-use crate::os::exit::Exit;
-use crate::protocol::api::corruption::CORRUPT;
-use crate::protocol::api::responses::{Failure, NEWCOMER_DETAIL, Reason};
 use crate::raft::{CommandError, RequestError, WatchError};
 use crate::store::StorageError;
-use crate::telemetry::counters::Count;
+use aspen_base::input::excerpt::excerpt;
+use aspen_base::os::exit::Exit;
+use aspen_base::protocol::api::corruption::CORRUPT;
+use aspen_base::protocol::api::responses::{Failure, NEWCOMER_DETAIL, Reason};
+use aspen_base::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
 /// election or a short queue takes.

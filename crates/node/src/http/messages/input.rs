@@ -17,15 +17,15 @@ use serde::de::DeserializeOwned;
 use super::build_response;
 use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
-use crate::config::values::MIN_NODE_ID;
-use crate::input::address::is_address;
-use crate::input::excerpt::excerpt;
-use crate::input::invisible::Invisible;
-use crate::model::entry::{Plain, Transaction};
-use crate::model::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
-use crate::protocol::api::requests::{self, NewMember, Object};
 use crate::raft::{Consistency, KeyFilter, Waiter};
 use crate::store::Range;
+use aspen_base::config::values::MIN_NODE_ID;
+use aspen_base::input::address::is_address;
+use aspen_base::input::excerpt::excerpt;
+use aspen_base::input::invisible::Invisible;
+use aspen_base::model::entry::{Plain, Transaction};
+use aspen_base::model::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
+use aspen_base::protocol::api::requests::{self, NewMember, Object};
 
 /// The part of a path before the key.
 const PREFIX: &str = "/api/kv/";

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::build_response::Share;
 use super::error::{ApiError, Code};
-use crate::model::limits::MAX_VALUE_BYTES;
+use aspen_base::model::limits::MAX_VALUE_BYTES;
 
 /// Maximum bytes of a request's body: twice the largest value, to leave room for JSON escapes.
 pub(crate) const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
@@ -73,7 +73,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node may take to read or write. The node's own timeouts are shorter and give better
 /// errors; this timeout is for a disk that does not respond.
-pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits that all requests share.
 pub(crate) struct Limits {

@@ -4,8 +4,8 @@
 use axum::http::{HeaderMap, HeaderName};
 
 use super::error::{ApiError, Code};
-use crate::os::client_socket::ClientSocket;
 use crate::raft::Requester;
+use aspen_base::os::client_socket::ClientSocket;
 
 /// An index that the client had seen before it first sent a write.
 const IDEMPOTENCY_AFTER: HeaderName = HeaderName::from_static("idempotency-after");

@@ -16,7 +16,7 @@ use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::Shedding;
 use crate::http::request_metrics::{Series, method_index};
 use crate::http::routes::legacy::error::refusal_for;
-use crate::protocol::api::watch;
+use aspen_base::protocol::api::watch;
 
 /// Admission control for one route.
 struct Admission {

@@ -8,7 +8,7 @@ use axum::http::Method;
 use crate::http::access::rights::Permission;
 use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::paths as legacy_paths;
-use crate::protocol::api::watch;
+use aspen_base::protocol::api::watch;
 
 /// `None` if the path is open to all.
 pub(crate) fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {

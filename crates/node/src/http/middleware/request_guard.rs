@@ -16,7 +16,7 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::error::refusal_for;
 use crate::http::routes::legacy::paths as legacy_paths;
-use crate::net::local_peer::{LocalPeer, LocalUser};
+use aspen_base::net::local_peer::{LocalPeer, LocalUser};
 
 /// Checks each request. The server calls it before the router. It is not a layer of the router, so
 /// that no route can be added without it.

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-use crate::telemetry::counters::DurationHistogram;
+use aspen_base::telemetry::counters::DurationHistogram;
 
 /// Exports an owned or borrowed `DurationHistogram` in seconds.
 #[derive(Clone, Debug, Default)]

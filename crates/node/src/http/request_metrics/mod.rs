@@ -18,8 +18,8 @@ use prometheus_client::registry::{Registry, Unit};
 use self::histogram::HistogramMetric;
 use self::recent_failures::RequestWindow;
 use crate::http::routes::legacy::paths as legacy_paths;
-use crate::protocol::api::responses::RecentRequests;
-use crate::telemetry::counters::DurationHistogram;
+use aspen_base::protocol::api::responses::RecentRequests;
+use aspen_base::telemetry::counters::DurationHistogram;
 
 /// The methods that have a label value of their own; any other method is `other`.
 const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];

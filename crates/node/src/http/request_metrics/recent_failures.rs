@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-use crate::protocol::api::responses::RecentRequests;
+use aspen_base::protocol::api::responses::RecentRequests;
 
 /// Length of a time slot, in seconds.
 const SLOT_SECONDS: u64 = 10;

@@ -27,9 +27,9 @@ use crate::http::AppState;
 use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
-use crate::os::blocking_pool::{DropInBackground, blocking};
 use crate::raft::RequestError;
-use crate::telemetry::{counters, events, milliseconds};
+use aspen_base::os::blocking_pool::{DropInBackground, blocking};
+use aspen_base::telemetry::{counters, events, milliseconds};
 
 /// Bytes that are read and sent at a time: few enough system calls, little memory.
 const CHUNK_BYTES: u64 = 256 << 10;

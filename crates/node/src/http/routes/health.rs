@@ -28,9 +28,9 @@ use super::openapi::{PublicErrors, PublicQueryErrors};
 use crate::http::messages::error::{ApiError, RETRY_AFTER};
 use crate::http::messages::{build_response, input};
 use crate::http::{AppState, KeptFile, NodePhase, Progress, Step};
-use crate::model::limits::LARGE_WAL_BYTES;
-use crate::protocol::api::responses::{Check, Checks, LiveMigration, Ready};
 use crate::raft::{Node, RaftStatus, RequestError};
+use aspen_base::model::limits::LARGE_WAL_BYTES;
+use aspen_base::protocol::api::responses::{Check, Checks, LiveMigration, Ready};
 
 /// If SQLite's write-ahead log is larger, the node is unhealthy: opening and reading the database
 /// become slow.

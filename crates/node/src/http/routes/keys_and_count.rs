@@ -13,9 +13,9 @@ use crate::http::access::rights::Permission;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::NODE_TIMEOUT;
 use crate::http::messages::{build_response, input};
-use crate::protocol::api::responses::{KeyCount, KeyPage};
 use crate::raft::RequestError;
 use crate::store::QueryResult;
+use aspen_base::protocol::api::responses::{KeyCount, KeyPage};
 
 /// A page of keys, without their values.
 #[utoipa::path(get, path = "/api/keys", tag = "keys",

@@ -17,11 +17,11 @@ use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input, requester};
-use crate::model::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
-use crate::os::blocking_pool::compute;
-use crate::protocol::api::requests;
-use crate::protocol::api::responses::{self, KeyValue, Reason, Removed};
 use crate::raft::{self, AppliedWrite, Consistency, KeyAt, Node, RequestError};
+use aspen_base::model::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
+use aspen_base::os::blocking_pool::compute;
+use aspen_base::protocol::api::requests;
+use aspen_base::protocol::api::responses::{self, KeyValue, Reason, Removed};
 
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).

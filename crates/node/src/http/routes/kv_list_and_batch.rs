@@ -16,12 +16,12 @@ use crate::http::access::rights::Permission;
 use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_response, input};
-use crate::model::entry::{Outcome, Plain};
-use crate::protocol::api::requests;
-use crate::protocol::api::responses::{BatchDone, KeyValue, Page};
 use crate::raft::RequestError;
 use crate::store::QueryResult;
-use crate::telemetry::events;
+use aspen_base::model::entry::{Outcome, Plain};
+use aspen_base::protocol::api::requests;
+use aspen_base::protocol::api::responses::{BatchDone, KeyValue, Page};
+use aspen_base::telemetry::events;
 
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",

@@ -29,8 +29,8 @@ use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::request_metrics::RequestMetrics;
 use crate::http::{AppState, NodePhase};
-use crate::os::blocking_pool::PROCESS;
 use crate::raft::RaftStatus;
+use aspen_base::os::blocking_pool::PROCESS;
 
 impl RequestMetrics {
     /// Encodes all metrics in the OpenMetrics format.
@@ -104,11 +104,11 @@ mod tests {
     use crate::http::access::refusals;
     use crate::http::request_metrics::method_index;
     use crate::http::tests::status;
-    use crate::migration::history::Seconds;
-    use crate::migration::live_state::LiveHandle;
-    use crate::protocol::api::corruption::{Repaired, Scrubbed};
-    use crate::protocol::api::responses::LiveMigration;
-    use crate::telemetry::counters::{CERTIFICATE_EXPIRY, LAST_BACKUP};
+    use aspen_base::protocol::api::corruption::{Repaired, Scrubbed};
+    use aspen_base::protocol::api::responses::LiveMigration;
+    use aspen_base::telemetry::counters::{CERTIFICATE_EXPIRY, LAST_BACKUP};
+    use aspen_migration::migration::history::Seconds;
+    use aspen_migration::migration::live_state::LiveHandle;
 
     /// A scrape in which every value is known, so that no metric is left out.
     fn complete_scrape() -> String {
@@ -175,7 +175,10 @@ mod tests {
         let mut rows: Vec<_> = scrape.split("# HELP ").skip(1).map(row).collect();
         rows.retain(|row| !row.contains("| Deprecated"));
         rows.sort_unstable();
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/metrics.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/metrics.md"
+        );
         let old = std::fs::read_to_string(path).unwrap();
         let (before, table) = old.split_once("-|\n").unwrap();
         let (_, after) = table.split_once("\n\n").unwrap();

@@ -20,9 +20,9 @@ use crate::http::messages::build_response;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::limits::MAX_LAG_MS;
 use crate::http::middleware::version_prefix;
-use crate::model::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::protocol::api::responses::Failure;
 use crate::store::eviction;
+use aspen_base::model::limits::MAX_IDEMPOTENCY_KEY_BYTES;
+use aspen_base::protocol::api::responses::Failure;
 
 #[derive(OpenApi)]
 #[openapi(

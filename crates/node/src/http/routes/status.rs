@@ -12,13 +12,13 @@ use crate::http::AppState;
 use crate::http::app_state::VERSION;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
-use crate::migration::history::Record;
-use crate::model::rfc3339;
-use crate::os::own_unit;
-use crate::protocol::api::responses;
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::{Consistency, RaftStatus};
-use crate::telemetry::recent_events::{RecentEvent, recent};
+use aspen_base::model::rfc3339;
+use aspen_base::os::own_unit;
+use aspen_base::protocol::api::responses;
+use aspen_base::telemetry::recent_events::{RecentEvent, recent};
+use aspen_migration::migration::history::Record;
 
 /// Enough for millions of keys. The rest of the status must arrive even if the disk hangs.
 const COUNT_TIME: Duration = Duration::from_secs(3);

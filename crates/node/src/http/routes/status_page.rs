@@ -24,7 +24,7 @@ use utoipa::ToSchema;
 use super::openapi::PublicErrors;
 use crate::http::AppState;
 use crate::http::messages::{build_response, input};
-use crate::protocol::api::responses::Failure;
+use aspen_base::protocol::api::responses::Failure;
 
 const PAGE: &str = include_str!("status_page/page.html");
 const STYLE: &str = include_str!("status_page/page.css");

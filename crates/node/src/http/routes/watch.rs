@@ -28,10 +28,10 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::WatchQuery;
 use crate::http::messages::{build_response, event_stream, input};
 use crate::http::middleware::origin_headers::ASPEN_RUN;
-use crate::model::entry::Plain;
-use crate::protocol::api::watch::{ChangedKey, Changes};
 use crate::raft::{ChangeBatch, KeyChange, KeyFilter, Node, RequestError, Waiter, Watch};
-use crate::telemetry::counters::CountGuard;
+use aspen_base::model::entry::Plain;
+use aspen_base::protocol::api::watch::{ChangedKey, Changes};
+use aspen_base::telemetry::counters::CountGuard;
 
 /// How often a watch without changes checks that the node is not cut off, and a stream says so.
 const HEARTBEAT: Duration = Duration::from_secs(5);

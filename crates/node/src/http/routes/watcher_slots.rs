@@ -5,9 +5,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::http::messages::error::{ApiError, Code};
-use crate::telemetry::counters::{self, CountGuard};
-use crate::telemetry::events;
-use crate::telemetry::rate_limit::RateLimit;
+use aspen_base::telemetry::counters::{self, CountGuard};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::rate_limit::RateLimit;
 
 static LINES: Mutex<RateLimit> = Mutex::new(RateLimit::new(Duration::from_secs(60)));
 

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use crate::fs::names::DataDir;
-use crate::migration::convert::backup::local::{self, LocalBackup};
-use crate::model::log_records::{LAST_BACKUP_INDEX, stored_index};
-use crate::raft_log::{Log, LogError};
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::log_records::{LAST_BACKUP_INDEX, stored_index};
+use aspen_migration::migration::convert::backup::local::{self, LocalBackup};
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key in the log's metadata table. The value is the file name of a backup in the data directory that a
 /// scrub has found corrupt.

@@ -2,8 +2,8 @@
 //! in the Raft log's metadata.
 
 use super::seconds_since_1970;
-use crate::protocol::api::corruption::{DamageHistory, Repaired};
-use crate::raft_log::{Log, LogError};
+use aspen_base::protocol::api::corruption::{DamageHistory, Repaired};
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key of the [`DamageHistory`] in the log's metadata table: JSON.
 const HISTORY: &str = "damage_history";

@@ -24,14 +24,14 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::protocol::peer::{Call, Comparison, DigestReply, PeerResponse};
 use crate::raft::context::Context;
 use crate::raft::liveness::observe::is_leader;
 use crate::raft::storage::digest_at_index::Digests;
 use crate::raft::types::addresses;
 use crate::store::StorageError;
-use crate::telemetry::storage_failure::{self, Operation};
-use crate::telemetry::{Chain, counters, events};
+use aspen_base::protocol::peer::{Call, Comparison, DigestReply, PeerResponse};
+use aspen_base::telemetry::storage_failure::{self, Operation};
+use aspen_base::telemetry::{Chain, counters, events};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
 const PAUSE_FACTOR: u32 = 20;

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backup_reach::BackupReach;
-use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::os::exit::Exit;
-use crate::os::throttle;
-use crate::raft_log::{Log, LogError};
-use crate::redb::tables::FileRole;
 use crate::store::{StateMachine, StorageError};
-use crate::telemetry::Chain;
+use aspen_base::fs::durable;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::throttle;
+use aspen_base::telemetry::Chain;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::raft_log::{Log, LogError};
+use aspen_migration::redb::tables::FileRole;
 
 /// Corruption outside the state machine.
 pub(super) struct Finding {

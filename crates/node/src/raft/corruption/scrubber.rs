@@ -16,11 +16,11 @@ use super::backup_reach::BackupReach;
 use super::repair_source::{self, Finding};
 use super::seconds_since_1970;
 use super::state::CorruptionState;
-use crate::os::throttle::Throttle;
-use crate::protocol::api::corruption::Scrubbed;
-use crate::raft_log::{Log, LogError};
 use crate::store::{Scrub, StateDigests, StateMachine, StorageError};
-use crate::telemetry::{events, milliseconds};
+use aspen_base::os::throttle::Throttle;
+use aspen_base::protocol::api::corruption::Scrubbed;
+use aspen_base::telemetry::{events, milliseconds};
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key of the last [`Scrubbed`] in the log's metadata table: JSON.
 const LAST_SCRUB: &str = "last_scrub";

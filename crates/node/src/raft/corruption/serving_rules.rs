@@ -8,10 +8,10 @@
 //! | no intact member, and entries are skipped | yes | only if no confirmed write can be missing | no |
 
 use super::state::CorruptionState;
-use crate::model::entry::Request;
-use crate::protocol::api::corruption::{Damage, Repair};
-use crate::protocol::write_result::WriteResult;
 use crate::raft::requests::Consistency;
+use aspen_base::model::entry::Request;
+use aspen_base::protocol::api::corruption::{Damage, Repair};
+use aspen_base::protocol::write_result::WriteResult;
 
 impl CorruptionState {
     /// The node's corruption, if it forbids a read with this `consistency`.

@@ -19,16 +19,16 @@ use tokio::sync::watch;
 
 use super::backup_reach::BackupReach;
 use super::history;
-use crate::fs::names::DataDir;
-use crate::fs::shell_quote;
-use crate::model::log_records::{CORRUPTION, stored_index};
-use crate::model::raft_metadata::LogId;
-use crate::protocol::api::corruption::{Damage, DamageHistory, Repair};
-use crate::raft_log::{Log, LogError};
-use crate::rows::read_error::SourceError;
 use crate::store::StorageError;
-use crate::telemetry::events;
-use crate::telemetry::storage_failure::{self, Operation};
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::shell_quote;
+use aspen_base::model::log_records::{CORRUPTION, stored_index};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::api::corruption::{Damage, DamageHistory, Repair};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::storage_failure::{self, Operation};
+use aspen_migration::raft_log::{Log, LogError};
+use aspen_migration::rows::read_error::SourceError;
 
 /// Key in the log's metadata table: 8 bytes, little-endian. The value is the last applied index of a single
 /// node that could not apply the next entry. The node has confirmed no write after that index.

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::timing::LONG_HANG;
-use crate::telemetry::rate_limit::RateLimit;
-use crate::telemetry::{events, milliseconds};
+use aspen_base::telemetry::rate_limit::RateLimit;
+use aspen_base::telemetry::{events, milliseconds};
 
 /// The shortest time between two log messages about the reserve, because the free space may rise above and
 /// fall below the reserve again and again.

@@ -8,12 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::os::blocking_pool::SIZES;
-use crate::raft_log::Log;
 use crate::store::disk_reserve::{Free, SpaceAccount};
 use crate::store::{Sizes, StateMachine};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::blocking_pool::SIZES;
+use aspen_migration::raft_log::Log;
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.

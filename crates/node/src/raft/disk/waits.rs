@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::raft::timing::{SLOWEST_SYNC, TOO_SLOW};
-use crate::raft_log::work::Work;
+use aspen_migration::raft_log::work::Work;
 
 /// [`Wait::longest`] remembers a wait for one to two of these periods, so that a slow disk does not look
 /// fast between two syncs.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::raft_log::work::Work;
+use aspen_migration::raft_log::work::Work;
 
 /// Counts the operations that a thread has received and completed, for `disk_stall`.
 #[derive(Default)]

@@ -8,18 +8,18 @@ use tokio::time::{Instant, sleep};
 
 use super::health::DiskHealth;
 use super::unapplied_writes::UnappliedWrites;
-use crate::os::blocking_pool::OPERATORS;
-use crate::os::system_resources::sigbus;
-use crate::protocol::report::SpaceLevel;
-use crate::protocol::write_result::WriteResult;
 use crate::raft::RequestError;
 use crate::raft::shared_state::SharedState;
 use crate::raft::timing::{REFUSED_SNAPSHOT_TIME, SPACE_TIME};
-use crate::raft_log::Log;
 use crate::store::StateMachine;
 use crate::store::disk_reserve::{
     Claim, NoSpace, POLL_INTERVAL, SpaceAccount, SpaceRequest, SpaceShortage,
 };
+use aspen_base::os::blocking_pool::OPERATORS;
+use aspen_base::os::system_resources::sigbus;
+use aspen_base::protocol::report::SpaceLevel;
+use aspen_base::protocol::write_result::WriteResult;
+use aspen_migration::raft_log::Log;
 
 /// Decides whether a write may enter the log.
 pub(crate) struct WriteGate {

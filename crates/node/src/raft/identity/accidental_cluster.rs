@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::os::blocking_pool::blocking;
-use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::Hello;
 use crate::raft::context::Context;
 use crate::raft::identity::records;
 use crate::raft::network::LocalNode;
 use crate::raft::network::handshake::sanitize;
 use crate::raft::timing::CONNECT_TIME;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::protocol::peer::Hello;
 
 /// How often a waiting node checks whether it is fenced.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

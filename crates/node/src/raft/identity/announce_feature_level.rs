@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::model::compatibility;
 use crate::raft::network::LocalNode;
 use crate::store::StateMachine;
-use crate::telemetry::events;
+use aspen_base::model::compatibility;
+use aspen_base::telemetry::events;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -16,7 +16,6 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
-use crate::model::entry::Request;
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::liveness::leadership_transfer::is_established_leader;
 use crate::raft::network::LocalNode;
@@ -24,6 +23,7 @@ use crate::raft::router::Router;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
 use crate::store::StateMachine;
+use aspen_base::model::entry::Request;
 
 /// How often a node checks whether the cluster has an ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,13 +9,13 @@ use tokio::sync::watch;
 
 use super::recorder::Recorder;
 use super::records::{self, NodeIdentity};
-use crate::telemetry::events;
+use aspen_base::telemetry::events;
 
 const TARGET: &str = "aspen::raft::identity";
 
 /// A random ID for a new cluster.
 #[must_use]
-pub(crate) fn new_cluster_id() -> String {
+pub fn new_cluster_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 

@@ -19,7 +19,7 @@ use super::cluster_view::ClusterView;
 use super::peer_identities::{PeerIdentities, ProcessClass, other_data_message};
 use super::recorder::Recorder;
 use super::records;
-use crate::protocol::peer::Process;
+use aspen_base::protocol::peer::Process;
 
 /// The peers that this node has met.
 pub(crate) struct KnownPeers {

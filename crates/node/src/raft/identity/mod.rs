@@ -44,4 +44,4 @@ pub(crate) mod peer_identities;
 pub(crate) mod predecessors;
 pub(crate) mod recorder;
 pub(crate) mod records;
-pub(crate) mod recovery_record;
+pub mod recovery_record;

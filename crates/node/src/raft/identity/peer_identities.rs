@@ -21,8 +21,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::Process;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::protocol::peer::Process;
 
 /// Recorded as the incarnation of a node that has lost acknowledged entries. A real incarnation is
 /// 128 random bits, so in practice it never has this value.

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::os::own_unit;
-use crate::protocol::advice::MEMBER_FILE;
-use crate::raft_log::{Log, LogError};
+use aspen_base::os::own_unit;
+use aspen_base::protocol::advice::MEMBER_FILE;
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key of the [`Predecessors`], as JSON, in the log's metadata table.
 const PREDECESSORS: &str = "predecessors";
@@ -24,13 +24,13 @@ const MAX_INDEX: u64 = 1 << 52;
 /// What is known of the replaced clusters: enough to recognize their members, and to continue with
 /// higher log indexes than theirs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Predecessors {
+pub struct Predecessors {
     /// The IDs of the clusters whose data this node had before.
-    pub(crate) clusters: BTreeSet<String>,
+    pub clusters: BTreeSet<String>,
     /// The highest log index that any replaced cluster is known to have reached.
-    pub(crate) index: u64,
+    pub index: u64,
     /// The cluster whose backup was restored.
-    pub(crate) backup_of: Option<String>,
+    pub backup_of: Option<String>,
 }
 
 impl Predecessors {
@@ -39,7 +39,7 @@ impl Predecessors {
     }
 
     /// Like [`Self::load`], from the metadata `records` of a log that is not open.
-    pub(crate) fn among(records: &BTreeMap<String, Vec<u8>>) -> Self {
+    pub fn among(records: &BTreeMap<String, Vec<u8>>) -> Self {
         Self::decode(records.get(PREDECESSORS))
     }
 
@@ -53,13 +53,13 @@ impl Predecessors {
         log.set_meta(PREDECESSORS, &serde_json::to_vec(self).unwrap_or_default())
     }
 
-    pub(crate) fn add(&mut self, other: Self) {
+    pub fn add(&mut self, other: Self) {
         self.clusters.extend(other.clusters);
         self.note_index(other.index);
         self.backup_of = self.backup_of.take().or(other.backup_of);
     }
 
-    pub(crate) fn note_index(&mut self, index: u64) {
+    pub fn note_index(&mut self, index: u64) {
         if index < MAX_INDEX {
             self.index = self.index.max(index);
         }

@@ -5,10 +5,10 @@ use std::sync::OnceLock;
 
 use tokio::sync::Mutex;
 
-use crate::os::blocking_pool::blocking;
 use crate::raft::start_error::StartError;
-use crate::raft_log::Log;
-use crate::telemetry::Chain;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::telemetry::Chain;
+use aspen_migration::raft_log::Log;
 
 /// Writes identity records to the Raft log on a blocking thread. Until `log_and_path` is set, a write
 /// does nothing and succeeds.

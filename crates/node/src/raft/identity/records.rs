@@ -5,14 +5,14 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
-pub(crate) use crate::model::log_records::NodeIdentity;
-use crate::model::log_records::{
+use crate::raft::start_error::StartError;
+pub(crate) use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::log_records::{
     COMMITTED_MEMBERSHIP, IDENTITY, INCARNATION, INSTALLING, PEER_INCARNATIONS,
 };
-use crate::model::raft_metadata::{self, LogId, StoredMembership};
-use crate::protocol::peer::Process;
-use crate::raft::start_error::StartError;
-use crate::raft_log::{Done, Log};
+use aspen_base::model::raft_metadata::{self, LogId, StoredMembership};
+use aspen_base::protocol::peer::Process;
+use aspen_migration::raft_log::{Done, Log};
 
 /// Key of the reason why this node is fenced at every start: its log or all its data was lost, or its
 /// cluster was replaced.

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::model::log_records::RECOVERY;
-use crate::raft_log::{Log, LogError};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::log_records::RECOVERY;
+use aspen_migration::raft_log::{Log, LogError};
 
 /// The record of how a cluster was bootstrapped on the data of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RecoveryRecord {
+pub struct RecoveryRecord {
     /// `restore`, `new-cluster` or `repair --salvage`.
     pub command: String,
     /// The name and version of the program that bootstrapped the cluster.
@@ -25,14 +25,14 @@ pub(crate) struct RecoveryRecord {
     /// The ID of the new cluster.
     pub cluster_id: String,
     /// Which data may be missing, as text for people.
-    pub(crate) missing: String,
+    pub missing: String,
 }
 
 impl RecoveryRecord {
     /// Adds a line to `recoveries.jsonl`. Call this before the recovery's commit point, so that every
     /// new cluster has a line. If the command is killed after this call and before the commit point,
     /// the line names a cluster that was never created.
-    pub(crate) fn append_to_history(&self, dir: &DataDir) -> Result<(), durable::DurableError> {
+    pub fn append_to_history(&self, dir: &DataDir) -> Result<(), durable::DurableError> {
         // Strings and numbers always encode.
         let line = serde_json::to_string(self).unwrap_or_default() + "\n";
         durable::append(&dir.recoveries(), line.as_bytes())

@@ -29,7 +29,7 @@ use crate::raft::disk::health::{DiskHealth, SlowReads, Stall};
 use crate::raft::disk::waits::{Wait, Waits};
 use crate::raft::router::Router;
 use crate::raft::timing::{LONG_HANG, stall_timeout};
-use crate::raft_log::work::Work;
+use aspen_migration::raft_log::work::Work;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A stall is over after this many stall timeouts in which nothing hangs.

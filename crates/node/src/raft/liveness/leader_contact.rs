@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::model::entry::Vote;
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::entry::Vote;
+use aspen_base::model::raft_metadata::LogId;
 
 /// What this process has heard from leaders.
 #[derive(Default)]

@@ -15,13 +15,13 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::observe;
-use crate::protocol::peer::{Call, CommandRefusal, PeerResponse};
 use crate::raft::Leadership;
 use crate::raft::context::Context;
 use crate::raft::network::LocalNode;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::{MATCH_TIME, MAX_TRANSFER_TIME};
 use crate::raft::types::{Types, to_log_id};
+use aspen_base::protocol::peer::{Call, CommandRefusal, PeerResponse};
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. An election normally takes less than two timeouts.

@@ -9,13 +9,13 @@ use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics, ServerState};
 use tokio::time::timeout;
 
 use super::progress::{ClusterProgress, Peer};
-use crate::protocol::peer::{PeerResponse, encode};
-use crate::protocol::report::{Report, SpaceLevel};
 use crate::raft::context::Context;
 use crate::raft::network::grpc;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::{PRE_VOTE_TIME, stall_timeout};
 use crate::raft::types::{RaftLogId, Types};
+use aspen_base::protocol::peer::{PeerResponse, encode};
+use aspen_base::protocol::report::{Report, SpaceLevel};
 
 /// What this node knows now, without asking any member: the members' reports are the ones it received last.
 pub(crate) fn progress(context: &Context) -> ClusterProgress {

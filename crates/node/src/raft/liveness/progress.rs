@@ -15,10 +15,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::protocol::peer::CommandRefusal;
-use crate::protocol::report::{LogProgress, Report, SpaceLevel};
 use crate::raft::disk::waits::Waits;
 use crate::raft::timing::{LONG_HANG, REQUEST_TIME, SLOWEST_SYNC, TOO_SLOW, TTL_OVERDUE};
+use aspen_base::protocol::peer::CommandRefusal;
+use aspen_base::protocol::report::{LogProgress, Report, SpaceLevel};
 
 /// A leader gives way to a voter whose quorum commits this many times as fast. With a smaller factor,
 /// leadership would move back and forth between nodes with erratic disks.

@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::leadership_transfer::is_quorum;
 use super::observe::{self, is_leader};
 use super::progress::can_store;
-use crate::model::entry::Vote;
 use crate::raft::context::Context;
 use crate::raft::router::Router;
 use crate::raft::timing::{ELECTION_TIME, REQUEST_TIME, stall_timeout};
 use crate::raft::types::to_vote;
+use aspen_base::model::entry::Vote;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

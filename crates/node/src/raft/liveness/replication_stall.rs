@@ -28,7 +28,7 @@ use crate::raft::context::Context;
 use crate::raft::network::Link;
 use crate::raft::network::probe::gets_large_packets;
 use crate::raft::types::Types;
-use crate::telemetry::events;
+use aspen_base::telemetry::events;
 
 const TARGET: &str = "aspen::raft::network";
 

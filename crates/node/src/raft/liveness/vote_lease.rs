@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::raft::timing::{SHORTEST_WAIT, VOTERS_LEASE};
-use crate::raft_log::Log;
+use aspen_migration::raft_log::Log;
 
 /// The time until which the node is bound by the lease; `None` if it cannot have granted one.
 #[derive(Clone, Copy, Debug)]

@@ -19,7 +19,6 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::limits::{MAX_MEMBERS, MAX_VOTERS};
-use crate::protocol::peer::{CommandRefusal, MemberState};
 use crate::raft::Member;
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::{
@@ -30,7 +29,8 @@ use crate::raft::liveness::progress::is_reachable;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::{CATCH_UP_TIME, REQUEST_TIME};
 use crate::raft::types::Types;
-use crate::telemetry::milliseconds;
+use aspen_base::protocol::peer::{CommandRefusal, MemberState};
+use aspen_base::telemetry::milliseconds;
 
 /// How many election timeouts a change waits for silent voters before it is refused. The wait is
 /// needed because a newly elected leader has not heard from any voter yet.

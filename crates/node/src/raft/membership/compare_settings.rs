@@ -22,13 +22,13 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use self::differences::{Difference, UnreachedAddresses};
-use crate::protocol::member_settings::{
-    ApiProtection, MemberSettings, TokenFingerprints, roles_with_other_tokens,
-};
 use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::network::{PeerError, Peers, grpc};
 use crate::raft::timing::CONNECT_TIME;
-use crate::telemetry::events;
+use aspen_base::protocol::member_settings::{
+    ApiProtection, MemberSettings, TokenFingerprints, roles_with_other_tokens,
+};
+use aspen_base::telemetry::events;
 
 /// The pause between two rounds of questions, and so the time in which a reload is noticed.
 const ROUND_PAUSE: Duration = Duration::from_secs(2);

@@ -7,9 +7,9 @@
 use std::net::SocketAddr;
 
 use super::change;
-use crate::protocol::peer::CommandRefusal;
 use crate::raft::context::Context;
 use crate::raft::liveness::leadership_transfer::leader_metrics;
+use aspen_base::protocol::peer::CommandRefusal;
 
 /// The address that a restore stores if it is given none. Any other address that differs from the
 /// listening address may belong to a proxy, but nobody chose this one.

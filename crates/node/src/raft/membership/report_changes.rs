@@ -15,7 +15,7 @@ use crate::raft::liveness::leadership_transfer;
 use crate::raft::network::LocalNode;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::types::RaftStoredMembership;
-use crate::telemetry::{counters, events};
+use aspen_base::telemetry::{counters, events};
 
 /// A member: where its peers reach it, and whether it votes.
 type AddressAndRole = (String, bool);
@@ -226,7 +226,7 @@ fn log_member(message_id: &str, verb: &str, id: u64, (address, votes): &AddressA
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::tests::text_of;
+    use aspen_base::telemetry::testing::text_of;
 
     #[test]
     fn leaders_are_logged_once_each_term_and_their_loss_too() {

@@ -9,8 +9,6 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::os::blocking_pool::blocking;
-use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::context::Context;
 use crate::raft::identity::{announce_feature_level, cluster_id, records};
 use crate::raft::liveness::leadership_transfer;
@@ -18,7 +16,9 @@ use crate::raft::network::Peers;
 use crate::raft::router::Router;
 use crate::raft::timing::CONNECT_TIME;
 use crate::raft::types::{addresses, to_stored};
-use crate::telemetry::events;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::peer::{Call, PeerResponse};
+use aspen_base::telemetry::events;
 
 /// The pause before a failed handshake with a member is retried.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(2);

@@ -37,15 +37,15 @@ use super::message_checks::{
 };
 use super::peer_error::encode_for;
 use super::{Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
-use crate::model::entry::Vote;
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::blocking;
-use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::{Append, Appended, decode, encode};
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::types::{Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote};
 use crate::store::disk_reserve::SpaceRequest;
+use aspen_base::model::entry::Vote;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::protocol::peer::{Append, Appended, decode, encode};
 
 pub(crate) type Results<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
@@ -445,7 +445,7 @@ fn check(append: &Append, from: u64) -> Result<(), &'static str> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::model::entry::{Entry, Payload};
+    use aspen_base::model::entry::{Entry, Payload};
 
     fn id(term: u64, index: u64) -> LogId {
         LogId::of(term, 2, index)

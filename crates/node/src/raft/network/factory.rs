@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep};
 use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
 use super::{Link, PeerError, Peers, append, rpc_error};
-use crate::protocol::peer::{Call, Candidacy, PeerResponse, Transferred};
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::error::report_storage_failure;
 use crate::raft::snapshot::outgoing::SnapshotFiles;
@@ -28,8 +27,9 @@ use crate::raft::storage::state_machine::{RaftSnapshot, SnapshotData};
 use crate::raft::timing::{APPEND_TIME, MIN_CONNECT_TIME, VOTE_TIME};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::store::StorageError;
-use crate::telemetry::events;
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::protocol::peer::{Call, Candidacy, PeerResponse, Transferred};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// The pause after this node had no disk space to make a snapshot. Without the pause, openraft would
 /// ask for the next snapshot at once.

@@ -24,14 +24,14 @@ use tokio::time::timeout;
 
 use super::LocalNode;
 use super::transport::tcp::Connection;
-use crate::input::address::is_address;
-use crate::model::compatibility;
-use crate::protocol::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
 use crate::raft::identity::predecessors::replaced_message;
 use crate::raft::timing::TCP_CONNECT_TIME;
+use aspen_base::input::address::is_address;
+use aspen_base::model::compatibility;
+use aspen_base::protocol::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;

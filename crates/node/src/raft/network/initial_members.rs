@@ -7,8 +7,8 @@ use tokio::time::timeout;
 
 use super::handshake::HandshakeError;
 use super::peer_connections::Peers;
-use crate::protocol::peer::Purpose;
 use crate::raft::timing::CONNECT_TIME;
+use aspen_base::protocol::peer::Purpose;
 
 impl Peers {
     /// The ID of a node in `members` that answers and belongs to another cluster, if there is one.

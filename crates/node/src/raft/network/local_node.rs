@@ -13,10 +13,6 @@ use tokio::sync::watch;
 use super::refusal_log::Refusals;
 use super::transport::connector::Connector;
 use super::transport::tls::PeerCertificates;
-use crate::config::values::Protection;
-use crate::model::compatibility;
-use crate::net::certificate::TlsError;
-use crate::protocol::peer::Process;
 use crate::raft::identity::cluster_view::ClusterView;
 use crate::raft::identity::http_addresses::HttpAddresses;
 use crate::raft::identity::known_peers::KnownPeers;
@@ -26,7 +22,11 @@ use crate::raft::identity::recorder::Recorder;
 use crate::raft::identity::records;
 use crate::raft::liveness::leader_contact::LeaderContact;
 use crate::raft::start_error::StartError;
-use crate::raft_log::Log;
+use aspen_base::config::values::Protection;
+use aspen_base::model::compatibility;
+use aspen_base::net::certificate::TlsError;
+use aspen_base::protocol::peer::Process;
+use aspen_migration::raft_log::Log;
 
 /// This node, as its peers know it.
 pub(crate) struct LocalNode {

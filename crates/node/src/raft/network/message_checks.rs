@@ -2,12 +2,12 @@
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::model::entry::{Entry, Payload, Vote};
-use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::Append;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::types::{to_log_id, to_vote};
-use crate::raft_log::Log;
+use aspen_base::model::entry::{Entry, Payload, Vote};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::peer::Append;
+use aspen_migration::raft_log::Log;
 
 /// How far a peer's term can be ahead of this node's: over 100 years at 20 elections a second.
 const MAX_TERMS_AHEAD: u64 = 1 << 36;
@@ -103,7 +103,7 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
-    use crate::model::entry::Request;
+    use aspen_base::model::entry::Request;
 
     #[test]
     fn a_rewritten_entry_is_distinguished_from_a_resent_one() {

@@ -1,7 +1,7 @@
 //! The protocol between nodes, and the connections that this node opens to its peers.
 //!
 //! A connection is TCP, then TLS if that is configured, then a handshake in which both nodes identify
-//! themselves, and then gRPC frames over HTTP/2. The messages are encoded as [`crate::protocol::peer`]
+//! themselves, and then gRPC frames over HTTP/2. The messages are encoded as [`aspen_base::protocol::peer`]
 //! describes. Requests to a peer share one connection; only heartbeats, snapshots and probes get their
 //! own. `server` has the listening side.
 //!
@@ -79,8 +79,8 @@ pub(super) use self::local_node::LocalNode;
 pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
 
-use crate::config::values::Protection;
-use crate::telemetry::events;
+use aspen_base::config::values::Protection;
+use aspen_base::telemetry::events;
 
 /// The leader sends no further append to a peer while this many bytes are unanswered. A network of
 /// 1 Gbit/s needs about 70 ms for 8 MiB. That keeps a peer busy, although it answers only after its

@@ -27,12 +27,12 @@ use super::reachability::{Reachability, peer_name};
 use super::traffic::Traffic;
 use super::transport::tcp::Connection;
 use super::transport::tls::PeerCertificates;
-use crate::model::entry::Vote;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::advice::{NodeState, next_step};
-use crate::protocol::peer::{Call, PeerResponse, Process, Purpose, decode};
 use crate::raft::timing::CONNECT_TIME;
-use crate::telemetry::{Chain, events};
+use aspen_base::model::entry::Vote;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::protocol::peer::{Call, PeerResponse, Process, Purpose, decode};
+use aspen_base::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";
 

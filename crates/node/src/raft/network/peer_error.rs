@@ -9,8 +9,8 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::handshake::HandshakeError;
-use crate::protocol::peer::{MigrationProgress, encode};
 use crate::raft::types::Types;
+use aspen_base::protocol::peer::{MigrationProgress, encode};
 
 /// Why a request to a peer failed.
 #[derive(Clone, Debug, thiserror::Error)]

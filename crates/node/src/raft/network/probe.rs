@@ -8,8 +8,8 @@ use tonic::Code;
 
 use super::grpc::SETTINGS;
 use super::{PeerError, Peers};
-use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::timing::CONNECT_TIME;
+use aspen_base::protocol::peer::{Call, PeerResponse};
 
 /// The size of the large message: more than a jumbo frame, but sent in less than a second on the
 /// slowest supported link.

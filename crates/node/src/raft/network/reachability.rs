@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::telemetry::rate_limit::{LogDecision, MAX_SUBJECTS, ReasonLimit, without_digits};
+use aspen_base::telemetry::rate_limit::{LogDecision, MAX_SUBJECTS, ReasonLimit, without_digits};
 
 /// The same failure of a flapping peer is logged at most once in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::telemetry::events;
-use crate::telemetry::rate_limit::{LogDecision, RateLimit, ReasonLimit};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::rate_limit::{LogDecision, RateLimit, ReasonLimit};
 
 const HOUR: Duration = Duration::from_hours(1);
 /// The minimum interval between two summary lines.
@@ -84,7 +84,7 @@ impl RefusalLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::rate_limit::MAX_LINES_PER_SUBJECT;
+    use aspen_base::telemetry::rate_limit::MAX_LINES_PER_SUBJECT;
 
     /// Regression: a peer with an expired certificate was logged once a second for as long as it
     /// tried, because the text of the refusal contains the time.

@@ -8,19 +8,19 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::config::values::{Backend, BackupKind};
-use crate::fs::names::DataDir;
-use crate::migration::convert::checks::{self, LiveDryRun, PlannedWrites};
-use crate::os::blocking_pool::OPERATORS;
-use crate::protocol::peer::{Call, Command, CommandOutcome, MemberState, PeerResponse};
 use crate::raft::identity::records;
 use crate::raft::membership::change;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{CommandError, Leadership, MemberReport, Members, RequestError};
-use crate::rows::kind::FileKind;
 use crate::store::{Range, StateMachine, StorageError};
-use crate::telemetry::counters;
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::config::values::{Backend, BackupKind};
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::blocking_pool::OPERATORS;
+use aspen_base::protocol::peer::{Call, Command, CommandOutcome, MemberState, PeerResponse};
+use aspen_base::telemetry::counters;
+use aspen_base::telemetry::storage_failure::Operation;
+use aspen_migration::migration::convert::checks::{self, LiveDryRun, PlannedWrites};
+use aspen_migration::rows::kind::FileKind;
 
 /// The maximum number of pairs that a dry run reads at a time.
 const PAGE_PAIRS: usize = 1000;

@@ -5,13 +5,13 @@
 use tokio::time::timeout;
 
 use super::Node;
-use crate::model::entry::{Change, Request};
-use crate::os::blocking_pool::READS;
-use crate::protocol::api::corruption::Repair;
 use crate::raft::RequestError;
 use crate::raft::timing::REQUEST_TIME;
 use crate::store::StateMachine;
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::model::entry::{Change, Request};
+use aspen_base::os::blocking_pool::READS;
+use aspen_base::protocol::api::corruption::Repair;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// The keys that a write touches.
 #[derive(Default)]

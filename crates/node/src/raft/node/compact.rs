@@ -4,14 +4,14 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::Node;
-use crate::fs::durable;
-use crate::os::blocking_pool::OPERATORS;
-use crate::protocol::api::responses::Compacted;
 use crate::raft::{CommandError, Consistency, RequestError};
-use crate::sqlite::{OpenError, SCHEMA_CORRUPT};
 use crate::store::{self, StorageError};
-use crate::telemetry::storage_failure::Operation;
-use crate::telemetry::{events, milliseconds};
+use aspen_base::fs::durable;
+use aspen_base::os::blocking_pool::OPERATORS;
+use aspen_base::protocol::api::responses::Compacted;
+use aspen_base::telemetry::storage_failure::Operation;
+use aspen_base::telemetry::{events, milliseconds};
+use aspen_migration::sqlite::{OpenError, SCHEMA_CORRUPT};
 
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.

@@ -7,8 +7,6 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::fs::names::DataDir;
-use crate::protocol::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::raft::corruption::actions::accept;
 use crate::raft::corruption::actions::forwarded_read::{self, ReadTarget};
 use crate::raft::corruption::backup_reach::BackupReach;
@@ -21,9 +19,11 @@ use crate::raft::start_error::StartError;
 use crate::raft::storage::digest_at_index::Digests;
 use crate::raft::storage::log_compaction::PURGE_TIMEOUT;
 use crate::raft::{CommandError, Consistency, RequestError};
-use crate::raft_log::LogError;
 use crate::store::{QueryResult, StateMachine, StorageError};
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::fs::names::DataDir;
+use aspen_base::protocol::api::corruption::{Damage, Integrity, Scrubbed};
+use aspen_base::telemetry::storage_failure::Operation;
+use aspen_migration::raft_log::LogError;
 
 /// How often an operator's scrub checks whether the corrupt log entries that it has found are purged.
 const PURGE_POLL: Duration = Duration::from_millis(50);

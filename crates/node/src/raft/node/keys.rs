@@ -1,14 +1,14 @@
 //! Writes and reads of keys.
 
 use super::Node;
-use crate::model::entry::Request;
-use crate::os::blocking_pool::SCANS;
 use crate::raft::corruption::actions::forwarded_read::ReadTarget;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, Requester};
 use crate::store::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::model::entry::Request;
+use aspen_base::os::blocking_pool::SCANS;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// `count_keys` reads at most this many keys or [`COUNTED_BYTES`] at a time, which takes a few
 /// milliseconds.

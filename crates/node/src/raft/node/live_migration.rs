@@ -4,10 +4,10 @@
 use std::ops::Range;
 
 use super::Node;
-use crate::model::entry::Entry;
 use crate::raft::RequestError;
 use crate::store::StorageError;
-use crate::telemetry::Chain;
+use aspen_base::model::entry::Entry;
+use aspen_base::telemetry::Chain;
 
 impl Node {
     /// Reads the entries in `range` from the Raft log, up to about `bytes`, as a

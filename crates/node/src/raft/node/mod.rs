@@ -70,17 +70,17 @@ use super::ttl::timers::ExpiryTimers;
 use super::types::to_log_id;
 use super::watch::history::WatchHistory;
 use super::{BackupFile, Consistency, RequestError, SnapshotDone, network};
-use crate::config::values::Protection;
-use crate::fs::names::DataDir;
-use crate::model::raft_metadata::LogId;
-use crate::net::certificate::TlsError;
-use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::shared_state::SharedState;
 use crate::store::disk_reserve::SpaceAccount;
 use crate::store::{Checkpoint, StateDigests, StateMachine, StorageError};
-use crate::telemetry::counters;
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::config::values::Protection;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::net::certificate::TlsError;
+use aspen_base::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
+use aspen_base::telemetry::counters;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// How often a node checks whether consensus has failed.
 const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -335,7 +335,7 @@ impl Node {
 
     /// This node's incarnation and session.
     #[cfg(test)]
-    pub(super) fn process(&self) -> crate::protocol::peer::Process {
+    pub(super) fn process(&self) -> aspen_base::protocol::peer::Process {
         self.0.context.peers.local().process()
     }
 

@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 
 use super::compact::compact;
 use super::{Node, RunningNode};
-use crate::fs::durable;
-use crate::migration::convert::backup::local;
-use crate::os::blocking_pool::{OPERATORS, blocking};
 use crate::store::StorageError;
-use crate::telemetry::{Chain, events};
+use aspen_base::fs::durable;
+use aspen_base::os::blocking_pool::{OPERATORS, blocking};
+use aspen_base::telemetry::{Chain, events};
+use aspen_migration::migration::convert::backup::local;
 
 /// How often the node checks whether the file needs page checksums, and whether the disk has room for a
 /// copy.

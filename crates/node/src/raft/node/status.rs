@@ -6,9 +6,6 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
 use super::Node;
-use crate::fs::names::DataDir;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::api::corruption::Integrity;
 use crate::raft::Member;
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::liveness::{leadership_transfer, observe};
@@ -17,7 +14,10 @@ use crate::raft::router::feature_level;
 use crate::raft::types::{Types, addresses, to_log_id};
 use crate::store::Sizes;
 use crate::store::disk_reserve::Free;
-use crate::telemetry::milliseconds;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::api::corruption::Integrity;
+use aspen_base::telemetry::milliseconds;
 
 /// The state of consensus and storage, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]

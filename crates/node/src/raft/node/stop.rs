@@ -10,10 +10,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::protocol::peer::CommandRefusal;
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::start_error::StartError;
-use crate::telemetry::events;
+use aspen_base::protocol::peer::CommandRefusal;
+use aspen_base::telemetry::events;
 
 /// How long a stopping node waits, after the leadership transfer, to answer the writes that other nodes
 /// forwarded to it. It must apply those writes first, so this time allows for a slow disk.

@@ -9,15 +9,15 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::Router;
-use crate::model::compatibility;
-use crate::model::entry::Request;
-use crate::protocol::peer::{Command, CommandOutcome, CommandRefusal};
-use crate::protocol::write_result::WriteResult::{Corrupt, DiskFull, Locked, Stalled};
 use crate::raft::liveness::leadership_transfer::leader_metrics;
 use crate::raft::network::LocalNode;
 use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT};
 use crate::raft::types::RaftMembership;
 use crate::raft::{CommandError, RequestError};
+use aspen_base::model::compatibility;
+use aspen_base::model::entry::Request;
+use aspen_base::protocol::peer::{Command, CommandOutcome, CommandRefusal};
+use aspen_base::protocol::write_result::WriteResult::{Corrupt, DiskFull, Locked, Stalled};
 
 /// The members, learners included, that keep the cluster from using `level`, because they are not known
 /// to read it. Empty if this release does not read `level` either.

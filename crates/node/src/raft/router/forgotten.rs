@@ -12,12 +12,12 @@
 use tokio::time::timeout;
 
 use super::Router;
-use crate::model::entry::{Idempotent, Request};
-use crate::os::blocking_pool::READS;
-use crate::protocol::write_result::WriteResult;
 use crate::raft::timing::REQUEST_TIME;
 use crate::store::eviction::{self, Recollection};
 use crate::store::without_row_check;
+use aspen_base::model::entry::{Idempotent, Request};
+use aspen_base::os::blocking_pool::READS;
+use aspen_base::protocol::write_result::WriteResult;
 
 impl Router {
     /// The recorded result of a write, or its refusal. `None` if the write may enter the log.

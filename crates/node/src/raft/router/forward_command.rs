@@ -6,15 +6,15 @@ use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::{Route, Router};
-use crate::protocol::api::responses::NEWCOMER_UNREACHABLE;
-use crate::protocol::peer::{Call, Command, CommandOutcome, CommandRefusal, PeerResponse};
 use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::liveness::leadership_transfer;
 use crate::raft::membership::{change, own_address};
 use crate::raft::network::handshake::{HandshakeError, sanitize};
 use crate::raft::timing::COMMAND_TIME;
 use crate::raft::{CommandError, Leadership};
-use crate::telemetry::Chain;
+use aspen_base::protocol::api::responses::NEWCOMER_UNREACHABLE;
+use aspen_base::protocol::peer::{Call, Command, CommandOutcome, CommandRefusal, PeerResponse};
+use aspen_base::telemetry::Chain;
 
 impl Router {
     /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.

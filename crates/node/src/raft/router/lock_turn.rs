@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::{Route, Router};
-use crate::protocol::peer::encode;
 use crate::raft::Waiter;
 use crate::raft::network::grpc;
 use crate::raft::timing::REQUEST_TIME;
+use aspen_base::protocol::peer::encode;
 
 /// Each takes one of the streams of the connection to the leader, which writes and reads need too.
 pub(super) const MAX_FORWARDED: usize = 128;

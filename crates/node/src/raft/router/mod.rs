@@ -63,12 +63,12 @@ use super::liveness::observe;
 use super::network::PeerError;
 use super::types::from_log_id;
 use super::{AppliedWrite, Consistency, RequestError};
-use crate::model::entry::Request;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Call, PeerResponse};
-use crate::protocol::report::Report;
-use crate::protocol::write_result::WriteResult;
 use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT, REQUEST_TIME};
+use aspen_base::model::entry::Request;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::peer::{Call, PeerResponse};
+use aspen_base::protocol::report::Report;
+use aspen_base::protocol::write_result::WriteResult;
 
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);

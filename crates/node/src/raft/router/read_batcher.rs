@@ -11,13 +11,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use super::{Confirmation, Router};
-use crate::os::blocking_pool::READS;
 use crate::raft::error::report_storage_failure;
 use crate::raft::shared_state::SharedState;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, KeyAt, RequestError};
 use crate::store::{Query, QueryResult, StateMachine, StorageError, without_row_check};
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::os::blocking_pool::READS;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;

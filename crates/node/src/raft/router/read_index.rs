@@ -30,14 +30,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::{Confirmation, Router};
-use crate::model::entry::Vote;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::network::Link;
 use crate::raft::timing::{CONNECT_TIME, READERS_LEASE, REQUEST_TIME};
 use crate::raft::types::{to_log_id, to_vote};
 use crate::raft::{RequestError, core_state};
-use crate::telemetry::Chain;
+use aspen_base::model::entry::Vote;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::peer::{Call, PeerResponse};
+use aspen_base::telemetry::Chain;
 
 /// How long a read on the leader waits for a heartbeat's response before the voters are queried:
 /// longer than a round trip in a local network, where heartbeats are enough, and much shorter than

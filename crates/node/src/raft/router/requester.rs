@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
-use crate::os::client_socket::{ClientSocket, ClientState};
-use crate::os::pauses::{Moment, Pause};
+use aspen_base::os::client_socket::{ClientSocket, ClientState};
+use aspen_base::os::pauses::{Moment, Pause};
 
 /// How long after a pause the node may still be reading requests that have waited in the kernel.
 const LONGEST_BACKLOG: Duration = Duration::from_secs(5);

@@ -15,12 +15,12 @@ use tokio::task::yield_now;
 
 use super::requester::Requester;
 use super::{Route, Router};
-use crate::model::entry::Request;
-use crate::os::pauses::{Moment, Pause};
-use crate::protocol::peer::{Call, PeerResponse};
-use crate::protocol::write_result::WriteResult;
 use crate::raft::timing::REQUEST_TIME;
-use crate::telemetry::Chain;
+use aspen_base::model::entry::Request;
+use aspen_base::os::pauses::{Moment, Pause};
+use aspen_base::protocol::peer::{Call, PeerResponse};
+use aspen_base::protocol::write_result::WriteResult;
+use aspen_base::telemetry::Chain;
 
 /// The maximum number of writes in one message.
 const MAX_BATCH: usize = 256;

@@ -6,8 +6,6 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::model::compatibility;
-use crate::protocol::peer::{Hello, Process, Purpose, Verdict};
 use crate::raft::identity::accidental_cluster;
 use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
@@ -18,6 +16,8 @@ use crate::raft::network::handshake::{
 use crate::raft::network::transport::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
 use crate::raft::timing::IDENTIFY_TIME;
+use aspen_base::model::compatibility;
+use aspen_base::protocol::peer::{Hello, Process, Purpose, Verdict};
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
 pub(crate) async fn respond<S>(

@@ -16,13 +16,13 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Service, accept_handshake};
-use crate::protocol::peer::Process;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
 use crate::raft::network::keep_alive::{self, Receipts};
 use crate::raft::network::transport::tcp::Connection;
 use crate::raft::network::transport::tls::PeerCertificates;
 use crate::raft::timing::CONNECT_TIME;
-use crate::telemetry::{Chain, events};
+use aspen_base::protocol::peer::Process;
+use aspen_base::telemetry::{Chain, events};
 
 /// The maximum number of concurrent handshakes. A handful of members need one or two each. A
 /// handshake costs a few kilobytes, or a few tens of kilobytes with TLS.

@@ -38,8 +38,8 @@ use super::network::keep_alive::{PING_INTERVAL, PING_TIMEOUT};
 use super::network::transport::tcp::Listener;
 use super::network::{LocalNode, has_others};
 use super::{Options, StartError};
-use crate::net::lingering_close::LingeringClose;
-use crate::telemetry::{Chain, events};
+use aspen_base::net::lingering_close::LingeringClose;
+use aspen_base::telemetry::{Chain, events};
 
 /// The maximum number of connections from peers. A peer needs two: the shared one, and one for a
 /// snapshot. The leader has a third for heartbeats. So this is enough for 15 peers, even if each also has

@@ -12,16 +12,16 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::model::compatibility;
-use crate::os::blocking_pool::blocking;
-use crate::protocol::peer::{Hello, MigrationProgress, Verdict};
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::transport::tcp::{Connection, Listener};
 use crate::raft::network::{LocalNode, has_others};
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::raft::timing::CONNECT_TIME;
-use crate::telemetry::Chain;
+use aspen_base::model::compatibility;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::peer::{Hello, MigrationProgress, Verdict};
+use aspen_base::telemetry::Chain;
 
 /// How often a starting node checks whether a migration is running. A migration that is shorter
 /// than this may go unreported, which does no harm.
@@ -115,7 +115,7 @@ async fn respond(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::protocol::peer::Purpose;
+    use aspen_base::protocol::peer::Purpose;
 
     #[tokio::test]
     async fn a_node_that_migrates_says_how_far_it_is_and_lets_nobody_in() {

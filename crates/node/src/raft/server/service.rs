@@ -19,12 +19,6 @@ use tonic::body::Body;
 use tonic::server::StreamingService;
 use tonic::{Status, Streaming};
 
-use crate::model::raft_metadata::LogId;
-use crate::model::{entry, limits};
-use crate::os::pauses::Moment;
-use crate::protocol::peer::{
-    Call, Candidacy, MemberCondition, PeerResponse, Transferred, decode, encode,
-};
 use crate::raft::corruption::actions::forwarded_read;
 use crate::raft::corruption::periodic_comparison::ComparisonState;
 use crate::raft::disk::usage::DiskUsageReader;
@@ -47,7 +41,13 @@ use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::PRE_VOTE_TIME;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::raft::{RequestError, core_state};
-use crate::telemetry::counters;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::model::{entry, limits};
+use aspen_base::os::pauses::Moment;
+use aspen_base::protocol::peer::{
+    Call, Candidacy, MemberCondition, PeerResponse, Transferred, decode, encode,
+};
+use aspen_base::telemetry::counters;
 
 /// How long peers may take to learn that their connections are closing, and to close them.
 const CLOSE_TIME: Duration = Duration::from_secs(1);

@@ -18,12 +18,12 @@ use tonic::{Code, Status, Streaming};
 use super::incoming::IncomingFile;
 use super::outgoing::SnapshotFiles;
 use super::send::read_chunk;
-use crate::os::blocking_pool::blocking;
 use crate::raft::corruption::state::CorruptionState;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::store::{StateMachine, StorageError};
-use crate::telemetry::Chain;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::telemetry::Chain;
 
 /// How long a member may take to make and check its copy. The limit can be this long, because
 /// `network::keep_alive` detects a member that is gone.

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::fs::durable;
-use crate::os::blocking_pool::blocking;
 use crate::store::{self, StorageError, disk_reserve};
-use crate::telemetry::Chain;
+use aspen_base::fs::durable;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::telemetry::Chain;
 
 /// How long a transfer may make no progress before it is given up. On a leader, openraft then begins a
 /// new transfer.

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
-use crate::fs::durable;
-use crate::os::blocking_pool::{DropInBackground, OPERATORS};
 use crate::raft::shared_state::SharedState;
-use crate::sqlite;
 use crate::store::{Applied, StateMachine, StorageError};
+use aspen_base::fs::durable;
+use aspen_base::os::blocking_pool::{DropInBackground, OPERATORS};
+use aspen_migration::sqlite;
 
 /// A copy in an unlinked file: the file is gone when this value is dropped.
 pub(crate) struct SnapshotFile {

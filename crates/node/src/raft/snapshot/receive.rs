@@ -35,19 +35,19 @@ use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::incoming::{IncomingFile, internal_error, next_message};
-use crate::model::entry::Vote;
-use crate::os::blocking_pool::blocking;
-use crate::protocol::peer::{SnapshotHead, SnapshotResponse, decode, encode};
 use crate::raft::disk::health::RefusedSnapshot;
 use crate::raft::network::local_node::LocalNode;
 use crate::raft::network::message_checks::implausible;
 use crate::raft::shared_state::SharedState;
 use crate::raft::storage::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
-use crate::sqlite::vfs::arriving_pages::ArrivingPages;
 use crate::store::{self, Applied, StateMachine, StorageError};
-use crate::telemetry::storage_failure::{self, Operation};
-use crate::telemetry::{Chain, counters, events, milliseconds};
+use aspen_base::model::entry::Vote;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::peer::{SnapshotHead, SnapshotResponse, decode, encode};
+use aspen_base::telemetry::storage_failure::{self, Operation};
+use aspen_base::telemetry::{Chain, counters, events, milliseconds};
+use aspen_migration::sqlite::vfs::arriving_pages::ArrivingPages;
 
 /// Receives snapshots.
 pub(crate) struct Receiver {

@@ -20,15 +20,15 @@ use tonic::{Code, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::outgoing::SnapshotFile;
-use crate::model::entry::Vote;
-use crate::os::blocking_pool::{DropInBackground, blocking};
-use crate::protocol::peer::{SnapshotHead, SnapshotResponse, decode};
 use crate::raft::network::grpc;
 use crate::raft::network::peer_connections::{Link, Peers};
 use crate::raft::network::peer_error::{PeerError, encode_for};
 use crate::raft::snapshot::incoming::STALL_TIME;
 use crate::raft::timing::SNAPSHOT_PAUSE;
-use crate::telemetry::{Chain, counters, events, milliseconds};
+use aspen_base::model::entry::Vote;
+use aspen_base::os::blocking_pool::{DropInBackground, blocking};
+use aspen_base::protocol::peer::{SnapshotHead, SnapshotResponse, decode};
+use aspen_base::telemetry::{Chain, counters, events, milliseconds};
 
 /// The maximum number of bytes of the snapshot in one message.
 const CHUNK_BYTES: usize = 256 << 10;

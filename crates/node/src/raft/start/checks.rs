@@ -6,18 +6,18 @@
 
 use std::path::Path;
 
-use crate::config::values::Backend;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::{self, ExplainedError};
-use crate::migration::detect::raft_log::log_consistency::LogAndState;
-use crate::migration::detect::request::ConfiguredNode;
-use crate::migration::detect::rules::members;
-use crate::migration::detect::start_problem::{NodeFiles, StartProblem};
-use crate::model::log_records::NodeIdentity;
-use crate::model::raft_metadata::Membership;
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::raft_metadata::Membership;
+use aspen_migration::migration::detect::messages::{self, ExplainedError};
+use aspen_migration::migration::detect::raft_log::log_consistency::LogAndState;
+use aspen_migration::migration::detect::request::ConfiguredNode;
+use aspen_migration::migration::detect::rules::members;
+use aspen_migration::migration::detect::start_problem::{NodeFiles, StartProblem};
 
 fn configured(options: &Options) -> ConfiguredNode {
     ConfiguredNode {

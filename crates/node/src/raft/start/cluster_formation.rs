@@ -15,11 +15,6 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::checks;
-use crate::fs::durable;
-use crate::migration::detect::messages::ids;
-use crate::model::entry::{Entry, Payload};
-use crate::model::raft_metadata::{LogId, Membership, NodeAddress};
-use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::network::Peers;
 use crate::raft::options::Options;
@@ -29,7 +24,12 @@ use crate::raft::start_error::StartError;
 use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::timing::CONNECT_TIME;
-use crate::telemetry::events;
+use aspen_base::fs::durable;
+use aspen_base::model::entry::{Entry, Payload};
+use aspen_base::model::raft_metadata::{LogId, Membership, NodeAddress};
+use aspen_base::protocol::peer::{Call, PeerResponse};
+use aspen_base::telemetry::events;
+use aspen_migration::migration::detect::messages::ids;
 
 /// The pause between the handshakes of [`Formation::spawn_call_back`]. They only let this node learn
 /// and report that it is fenced, so they need not be frequent.

@@ -14,14 +14,6 @@ use super::cluster_formation::{
 };
 use super::index_jump::{Founding, replay_and_jump};
 use super::only_voter::lead_if_only_voter;
-use crate::fs::durable;
-use crate::migration::detect::raft_log::last_writes;
-use crate::migration::detect::raft_log::log_consistency::LogAndState;
-use crate::model::entry::{Entry, Payload};
-use crate::model::log_records::{ACCEPTED, stored_index};
-use crate::model::raft_metadata::{LogId, Membership};
-use crate::os::blocking_pool::blocking;
-use crate::protocol::advice::NEEDS_NEW_ID;
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::identity::cluster_id;
 use crate::raft::identity::records::{self, NodeIdentity};
@@ -35,9 +27,17 @@ use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::{Raft, RaftAdapter};
 use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use crate::raft::types::to_membership;
-use crate::raft_log::Log;
 use crate::store::{Applied, Range, StateMachine, StorageError};
-use crate::telemetry::{events, milliseconds};
+use aspen_base::fs::durable;
+use aspen_base::model::entry::{Entry, Payload};
+use aspen_base::model::log_records::{ACCEPTED, stored_index};
+use aspen_base::model::raft_metadata::{LogId, Membership};
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::advice::NEEDS_NEW_ID;
+use aspen_base::telemetry::{events, milliseconds};
+use aspen_migration::migration::detect::raft_log::last_writes;
+use aspen_migration::migration::detect::raft_log::log_consistency::LogAndState;
+use aspen_migration::raft_log::Log;
 
 /// Bytes of entries that are read at once.
 const READ_BYTES: u64 = 1 << 20;

@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::model::log_records::NodeIdentity;
-use crate::model::raft_metadata::LogId;
 use crate::raft::identity::predecessors::Predecessors;
 use crate::raft::identity::recovery_record::RecoveryRecord;
 use crate::raft::storage::state_machine::RaftAdapter;
-use crate::raft_log::{Log, LogError};
+use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::raft_log::{Log, LogError};
 
 /// 2026-01-01, from which the microseconds are counted. The count stays below 2^52 for 140 years, so
 /// JavaScript can represent the indexes exactly.

@@ -11,12 +11,12 @@ use std::ops::RangeInclusive;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
 
-use crate::model::entry::Payload;
-use crate::os::blocking_pool::blocking;
 use crate::raft::shared_state::SharedState;
 use crate::raft::start_error::StartError;
 use crate::raft::storage::state_machine::Raft;
-use crate::raft_log::{Log, LogError};
+use aspen_base::model::entry::Payload;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_migration::raft_log::{Log, LogError};
 
 /// The indexes of the resume entries at the end of `log`, including the entry that this start is about
 /// to write.

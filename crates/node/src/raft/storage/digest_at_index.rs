@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::OPERATORS;
 use crate::raft::corruption::scrubber::Scrubber;
 use crate::store::{StateDigests, StorageError};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::OPERATORS;
 
 /// How long a node may take to apply the entry that it is asked about.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);

@@ -16,17 +16,17 @@ use tokio::time::{sleep, timeout};
 
 use super::purge_floor::PurgeFloor;
 use super::state_machine::Raft;
-use crate::config::values::DEFAULT_LOG_KEEP;
-use crate::os::blocking_pool::blocking;
-use crate::protocol::advice::{NodeState, next_step};
 use crate::raft::RequestError;
 use crate::raft::context::Context;
 use crate::raft::corruption::backup_reach::BackupReach;
 use crate::raft::snapshot::outgoing::SnapshotFiles;
 use crate::raft::start_error::StartError;
 use crate::raft::types::Types;
-use crate::raft_log::Log;
-use crate::telemetry::events;
+use aspen_base::config::values::DEFAULT_LOG_KEEP;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::protocol::advice::{NodeState, next_step};
+use aspen_base::telemetry::events;
+use aspen_migration::raft_log::Log;
 
 /// How often the log's size is checked while entries arrive. The interval is short, because large values
 /// add megabytes to the file even in this time, and the file keeps the largest size that it ever had.

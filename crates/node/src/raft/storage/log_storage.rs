@@ -29,14 +29,14 @@ use tokio::sync::{oneshot, watch};
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
 use super::read_entries::read_entries;
-use crate::config::cluster_record::position::PositionFile;
-use crate::model::entry::{Entry, Vote};
-use crate::model::raft_metadata::LogId;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::types::{RaftEntry, Types, from_log_id, from_vote, to_entry, to_log_id, to_vote};
-use crate::raft_log::{Done, Log};
-use crate::telemetry::Chain;
-use crate::telemetry::storage_failure::{self, Operation};
+use aspen_base::config::cluster_record::position::PositionFile;
+use aspen_base::model::entry::{Entry, Vote};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::telemetry::Chain;
+use aspen_base::telemetry::storage_failure::{self, Operation};
+use aspen_migration::raft_log::{Done, Log};
 
 /// The maximum size of the entries in one message to a peer, unless the message has only one entry. A link
 /// of 2 Mbit/s carries this size in a second. It also fits into the smallest disk reserve, which matters
@@ -309,8 +309,8 @@ mod tests {
     use redb::StorageBackend;
 
     use super::*;
-    use crate::raft_log::{Disk, DiskFile, ManualWriter};
-    use crate::redb::locked_file::LockedFile;
+    use aspen_migration::raft_log::{Disk, DiskFile, ManualWriter};
+    use aspen_migration::redb::locked_file::LockedFile;
 
     /// A disk that hangs until `respond` is called.
     #[derive(Default)]
@@ -346,7 +346,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = Log::open(&dir.path().join("raft-log.redb"), None).unwrap();
         let mut store = LogStore::new(log.clone(), 1);
-        let at = |index| crate::model::raft_metadata::LogId::of(1, 1, index);
+        let at = |index| aspen_base::model::raft_metadata::LogId::of(1, 1, index);
         assert!(store.purge(from_log_id(at(0))).await.is_err());
         store.floor.raise(Some(at(7)));
         store.floor.raise(None);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::raft_metadata::LogId;
 
 /// A handle; its clones share the floor. At first, nothing may be purged.
 #[derive(Clone, Debug, Default)]

@@ -11,11 +11,11 @@ use std::io;
 use openraft::EntryPayload;
 
 use super::read_entries::read_entries;
-use crate::model::entry::Request;
 use crate::raft::types::{RaftEntry, to_log_id};
 use crate::raft::watch::history::CHANGE_OVERHEAD_BYTES;
-use crate::raft_log::Log;
 use crate::store::disk_reserve::key_count;
+use aspen_base::model::entry::Request;
+use aspen_migration::raft_log::Log;
 
 /// The largest write that waits in memory: 2,048 of them take 64 MiB.
 const MAX_WAITING_BYTES: usize = 32 << 10;
@@ -64,10 +64,10 @@ mod tests {
     use openraft::RaftLogReader as _;
 
     use super::*;
-    use crate::model::entry::{Entry, Payload};
-    use crate::model::raft_metadata::LogId;
     use crate::raft::storage::log_storage::LogStore;
     use crate::raft::types::to_entry;
+    use aspen_base::model::entry::{Entry, Payload};
+    use aspen_base::model::raft_metadata::LogId;
 
     #[tokio::test]
     async fn large_writes_wait_in_the_log_and_are_applied_whole() {

@@ -3,9 +3,9 @@
 use std::io;
 use std::ops::Range;
 
-use crate::os::blocking_pool::blocking;
 use crate::raft::types::{RaftEntry, from_entry};
-use crate::raft_log::Log;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_migration::raft_log::Log;
 
 /// Entries in memory are read on the event loop up to this total size, because decoding them is
 /// quick.

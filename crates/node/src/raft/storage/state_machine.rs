@@ -33,10 +33,6 @@ use super::digest_at_index::Barrier;
 use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
-use crate::model::entry::{Entry, Outcome, Payload};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::{Worker, blocking};
-use crate::os::panics::assert_invariant;
 use crate::raft::identity::records;
 use crate::raft::shared_state::SharedState;
 use crate::raft::ttl::timers::ExpiryTimers;
@@ -46,10 +42,14 @@ use crate::raft::types::{
 };
 use crate::raft::watch::changes;
 use crate::raft::watch::history::WatchHistory;
-use crate::raft_log::Log;
 use crate::store::disk_reserve::{MIN_FLOOR_BYTES, SpaceRequest};
 use crate::store::{Applied, Effect, StateMachine, verify_snapshot};
-use crate::telemetry::counters;
+use aspen_base::model::entry::{Entry, Outcome, Payload};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::{Worker, blocking};
+use aspen_base::os::panics::assert_invariant;
+use aspen_base::telemetry::counters;
+use aspen_migration::raft_log::Log;
 
 /// openraft's handle, with this node's types.
 pub(crate) type Raft = openraft::Raft<Types, RaftAdapter>;
@@ -395,7 +395,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
             let file = match data {
                 SnapshotData::Received(file) => file,
                 SnapshotData::Live(other) => {
-                    drop(crate::fs::durable::create_new(&copy).map_err(io::Error::other)?);
+                    drop(aspen_base::fs::durable::create_new(&copy).map_err(io::Error::other)?);
                     shared.retry_while_blocked(|| other.write_snapshot(&copy))?;
                     shared.retry_while_blocked(|| verify_snapshot(&copy))?;
                     copy

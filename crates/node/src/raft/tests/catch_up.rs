@@ -4,9 +4,9 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::model::entry::{Idempotent, Plain};
 use crate::store::StateDigests;
 use Backend::{Memory, Redb, Sqlite};
+use aspen_base::model::entry::{Idempotent, Plain};
 
 const VALUE: &str = "a value that takes its place in the log and in the state machine";
 

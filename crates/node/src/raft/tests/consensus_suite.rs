@@ -6,20 +6,20 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
-use crate::config::values::Backend;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::migration::progress::{Control, NoObserver};
-use crate::migration::{self, MigrationOptions};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::{Worker, in_a_test};
 use crate::raft::disk::health::{HealthChannel, LockReport};
 use crate::raft::shared_state::SharedState;
 use crate::raft::storage::log_storage::LogStore;
 use crate::raft::storage::state_machine::RaftAdapter;
 use crate::raft::types::Types;
-use crate::raft_log::Log;
 use crate::store::{self, StateMachine};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::{Worker, in_a_test};
+use aspen_migration::migration::progress::{Control, NoObserver};
+use aspen_migration::migration::{self, MigrationOptions};
+use aspen_migration::raft_log::Log;
 
 struct Builder(Backend);
 

@@ -6,12 +6,12 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::untrusted_peers::impostor;
 use super::*;
-use crate::fs::durable;
-use crate::model::entry::{Entry, Payload, Vote};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::in_a_test;
-use crate::protocol::peer::SnapshotHead;
 use crate::raft::snapshot::send::send_as;
+use aspen_base::fs::durable;
+use aspen_base::model::entry::{Entry, Payload, Vote};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_base::protocol::peer::SnapshotHead;
 
 /// The value in the snapshot that the test corrupts.
 const VALUE: &str = "what the leader holds";
@@ -87,7 +87,7 @@ async fn assert_refused(at_sender: bool) {
             break (refused, leader, to);
         }
     };
-    let message = crate::telemetry::Chain(&refused).to_string();
+    let message = aspen_base::telemetry::Chain(&refused).to_string();
     let reason = if at_sender {
         format!("run `aspenctl scrub` on node {from}")
     } else {

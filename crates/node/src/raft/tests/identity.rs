@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use super::members::refused;
 use super::*;
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::CommandError;
 use crate::raft::start::cluster_formation::form;
 use crate::raft::storage::log_storage::LogStore;
-use crate::raft_log::Log;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_migration::raft_log::Log;
 
 /// Three nodes that have all met, of which two have lost their disks. The third is down.
 async fn two_empty_and_one_with_data() -> (Cluster, String) {

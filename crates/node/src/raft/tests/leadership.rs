@@ -6,10 +6,10 @@ use tokio::sync::watch;
 
 use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::peer::{Call, PeerResponse};
 use crate::raft::CommandError;
 use crate::raft::types::from_log_id;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::peer::{Call, PeerResponse};
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];
 

@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use self::consensus_suite::fresh;
 use super::{AppliedWrite, Consistency, Node, Options, RaftStatus, RequestError};
-use crate::config::values::{Backend, PeerFiles, Protection, Secret};
-use crate::fs::names::DataDir;
-use crate::model::entry::{Entry, Payload, Request};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::start::cluster_formation::initial_membership;
-use crate::raft_log::Log;
+use aspen_base::config::values::{Backend, PeerFiles, Protection, Secret};
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::entry::{Entry, Payload, Request};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_migration::raft_log::Log;
 use common::authority::Authority;
 use common::memory::quick_dir;
 

@@ -1,12 +1,12 @@
 //! Forming a cluster, writing and reading on any node, and losing the leader.
 
 use super::*;
-use crate::model::entry::{Outcome, Vote};
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::identity::records::{NodeIdentity, record};
 use crate::raft::start::cluster_formation::provisional_id;
-use crate::raft_log::Log;
 use crate::store::Range;
+use aspen_base::model::entry::{Outcome, Vote};
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_migration::raft_log::Log;
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];
 

@@ -6,10 +6,10 @@ use futures_util::{StreamExt as _, stream};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::*;
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::network::{Peers, append};
 use crate::raft::types::{from_log_id, to_vote};
-use crate::raft_log::Log;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_migration::raft_log::Log;
 
 impl Cluster {
     /// Stops node `id`, and returns a copy of its directory.
@@ -246,7 +246,7 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     set(cluster.node(1), "key", "old").await.unwrap();
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let term = cluster.node(leader).status().term + 5;
-    let last = crate::model::raft_metadata::LogId::of(term, leader, 100);
+    let last = aspen_base::model::raft_metadata::LogId::of(term, leader, 100);
     let vote = openraft::Vote::new(term, leader);
     let mut request = VoteRequest::new(vote, Some(from_log_id(last)));
     let followed = cluster

@@ -1,8 +1,8 @@
 //! What a clean stop saves for the next start.
 
 use super::*;
-use crate::os::blocking_pool::in_a_test;
 use crate::raft::KeyFilter;
+use aspen_base::os::blocking_pool::in_a_test;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watcher_gets_a_delete_that_was_applied_during_a_stop() {

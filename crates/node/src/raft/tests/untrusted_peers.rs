@@ -5,11 +5,11 @@ use tokio::net::TcpStream;
 
 use super::super::network::{LocalNode, PeerError, Peers};
 use super::*;
-use crate::model::entry::{Idempotent, Plain, Vote};
-use crate::model::limits::MAX_KEY_BYTES;
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::in_a_test;
-use crate::protocol::peer::{Call, Candidacy, PeerResponse, Purpose};
+use aspen_base::model::entry::{Idempotent, Plain, Vote};
+use aspen_base::model::limits::MAX_KEY_BYTES;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::in_a_test;
+use aspen_base::protocol::peer::{Call, Candidacy, PeerResponse, Purpose};
 
 /// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
@@ -64,7 +64,7 @@ async fn untrusted_peers_are_refused_and_change_nothing() {
     ] {
         let error = send_call(&peer, 1, &vote).await.unwrap_err();
         assert!(matches!(error, PeerError::Unreached { .. }));
-        let text = crate::telemetry::Chain(&error).to_string();
+        let text = aspen_base::telemetry::Chain(&error).to_string();
         assert!(text.contains(part), "{text}");
     }
     assert!(cluster.node(1).status().term < TERM);
@@ -201,7 +201,7 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
         authority.sign_for("1", vec![name.to_owned()], &usages, 4000);
         let files = Protection::Certificates(files_of(&authority, 1));
         let refused = LocalNode::new(1).configure_tls(&files).unwrap_err();
-        assert_eq!(refused.exit(), crate::os::exit::Exit::Config);
+        assert_eq!(refused.exit(), aspen_base::os::exit::Exit::Config);
         let text = refused.to_string();
         assert!(text.contains("DNS:node-1.aspen"), "{text}");
     }
@@ -236,7 +236,7 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     let asked = send_call(&other, 1, &Call::ReadIndex(None))
         .await
         .unwrap_err();
-    let text = crate::telemetry::Chain(&asked).to_string();
+    let text = aspen_base::telemetry::Chain(&asked).to_string();
     assert!(text.contains("not valid for name"), "{text}");
 }
 

@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::telemetry::milliseconds;
+use aspen_base::telemetry::milliseconds;
 
 /// For how many milliseconds the clock keeps running after the last [`ExpiryClock::confirm`].
 pub(crate) const MAX_SILENCE: u64 = 1000;

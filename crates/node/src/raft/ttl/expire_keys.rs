@@ -10,11 +10,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::model::entry::Request;
 use crate::raft::Consistency;
 use crate::raft::liveness::leadership_transfer::is_established_leader;
 use crate::raft::router::Router;
 use crate::raft::timing::TTL_CONFIRM_INTERVAL;
+use aspen_base::model::entry::Request;
 
 /// Keys that become due within this time share an entry.
 const INTERVAL: Duration = Duration::from_millis(100);

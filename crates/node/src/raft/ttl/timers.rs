@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::clock::{ExpiryClock, MAX_SILENCE};
-use crate::model::expiry::{Expiries, Expiry};
 use crate::raft::watch::changes::KeyChange;
-use crate::raft_log::{Log, LogError};
+use aspen_base::model::expiry::{Expiries, Expiry};
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key of the [`ExpiryClock`] in the log's metadata table: JSON.
 const CLOCK: &str = "expiry_clock";

@@ -1,7 +1,7 @@
 //! The changes of keys that an applied entry has made.
 
-use crate::model::entry::{Change, Outcome, Request};
 use crate::store::Effect;
+use aspen_base::model::entry::{Change, Outcome, Request};
 
 /// A key was set or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]

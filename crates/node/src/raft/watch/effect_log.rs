@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::entry::{Change, Outcome, Request};
 use crate::store::Effect;
+use aspen_base::model::entry::{Change, Outcome, Request};
 
 /// The limit on the number of runs plus the number of `not_removed` positions in them. At this size, the
 /// JSON fits into the space that the node keeps free for a stop, even when it refuses writes.

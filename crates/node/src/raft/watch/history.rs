@@ -21,7 +21,7 @@ use tokio::task::yield_now;
 use super::changes::KeyChange;
 use super::effect_log::EffectLog;
 use super::lock_queues::LockQueues;
-use crate::os::panics::assert_invariant;
+use aspen_base::os::panics::assert_invariant;
 
 /// The size of the history: enough for two entries of the largest size.
 const HISTORY_BYTES: usize = 17 << 20;

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep_until};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::changes::KeyChange;
-use crate::model::entry::{Outcome, Request};
+use aspen_base::model::entry::{Outcome, Request};
 
 /// If the key is still vacant this long after a turn, the next waiter gets one.
 const TURN: Duration = Duration::from_secs(1);

@@ -1,17 +1,17 @@
 //! The advice of an error that ends a node or a live migration. While that is unfinished, the usual
 //! advice may lose the writes since it began, or leave the node down.
 
-use crate::config::settings::Settings;
-use crate::config::values::{Backend, MigrationMode};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::corruption;
-use crate::os::exit::Exit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
-use crate::sqlite::OpenError;
 use crate::store::StorageError;
-use crate::telemetry::{Chain, events};
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::{Backend, MigrationMode};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
+use aspen_base::telemetry::{Chain, events};
+use aspen_migration::migration::detect::messages::corruption;
+use aspen_migration::sqlite::OpenError;
 
 /// The message of an error after which the node serves on.
 pub(super) fn for_failed_attempt(error: &NodeError) -> String {

@@ -18,23 +18,23 @@ use tokio::sync::watch;
 
 use super::advice;
 use super::reporter::Reporter;
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
 use crate::http::AppState;
-use crate::migration::live_state::{LiveCommand, LiveHandle};
-use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
-use crate::migration::{MigrationError, Prepared, live};
-use crate::os::blocking_pool::blocking;
-use crate::os::{panics, threads};
-use crate::protocol::api::responses::LiveMigration;
 use crate::raft::Node;
-use crate::redb::check::CommitChoice;
 use crate::service::error::NodeError;
 use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
 use crate::service::{Lifecycle, OpenStorage, migration_options};
 use crate::store::{CatchUp, StateMachine};
-use crate::telemetry::events;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::os::{panics, threads};
+use aspen_base::protocol::api::responses::LiveMigration;
+use aspen_base::telemetry::events;
+use aspen_migration::migration::live_state::{LiveCommand, LiveHandle};
+use aspen_migration::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use aspen_migration::migration::{MigrationError, Prepared, live};
+use aspen_migration::redb::check::CommitChoice;
 
 /// A migration that is done within this time logs no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);

@@ -3,13 +3,13 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-use crate::config::rewrite::RewriteError;
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::report;
-use crate::migration::detect::plan::StartWarning;
-use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
-use crate::rows::read_error::Unsortable;
-use crate::telemetry::{Chain, events, milliseconds};
+use aspen_base::config::rewrite::RewriteError;
+use aspen_base::fs::names::DataDir;
+use aspen_base::telemetry::{Chain, events, milliseconds};
+use aspen_migration::migration::detect::messages::report;
+use aspen_migration::migration::detect::plan::StartWarning;
+use aspen_migration::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
+use aspen_migration::rows::read_error::Unsortable;
 
 fn log_leftovers(paths: &[PathBuf], dir: &Path) {
     let names: Vec<_> = paths
@@ -77,7 +77,7 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             MESSAGE_ID = events::MIGRATION_BACKUP,
             ASPEN_SOURCE = %source.display(),
             ASPEN_BACKUP = %backup.display(),
-            ASPEN_BYTES = crate::fs::durable::metadata(backup).map_or(0, |metadata| metadata.len()),
+            ASPEN_BYTES = aspen_base::fs::durable::metadata(backup).map_or(0, |metadata| metadata.len()),
             "The original {} is kept as {}",
             source.file_name().unwrap_or_default().display(),
             backup.file_name().unwrap_or_default().display()
@@ -244,7 +244,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::telemetry::tests::text_of;
+    use aspen_base::telemetry::testing::text_of;
 
     /// Regression test: a corrupt file for sorting was logged like a lack of space, at `info`.
     #[test]

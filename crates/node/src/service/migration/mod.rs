@@ -20,19 +20,19 @@ use super::error::NodeError;
 use super::progress::{StartStage, progress_for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options, start_checks};
-use crate::config::LoadedConfig;
-use crate::fs::durable;
-use crate::fs::lock::LockedDir;
 use crate::http::EmptyStart;
-use crate::migration::detect::plan::{InitialState, StartPlan};
-use crate::migration::detect::request::PlanCaller;
-use crate::migration::executor::Executor;
-use crate::migration::live::StorageToOpen;
-use crate::migration::progress::Control;
-use crate::migration::{MigrationError, detect};
-use crate::os::threads;
 use crate::raft;
-use crate::telemetry::events;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::os::threads;
+use aspen_base::telemetry::events;
+use aspen_migration::migration::detect::plan::{InitialState, StartPlan};
+use aspen_migration::migration::detect::request::PlanCaller;
+use aspen_migration::migration::executor::Executor;
+use aspen_migration::migration::live::StorageToOpen;
+use aspen_migration::migration::progress::Control;
+use aspen_migration::migration::{MigrationError, detect};
 
 /// The work of the migration thread. Its methods block.
 pub(super) struct MigrationTask<'a> {

@@ -8,16 +8,16 @@ use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::messages::log;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
 use crate::http::KeptFile;
-use crate::migration::Prepared;
-use crate::migration::convert::backup;
-use crate::migration::detect::decide::table::Decision;
-use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::rows::kind::FileKind;
 use crate::service::progress::{PhaseWork, ProgressSinks, StartProgress, StartStage};
-use crate::telemetry::{events, milliseconds};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::telemetry::{events, milliseconds};
+use aspen_migration::migration::Prepared;
+use aspen_migration::migration::convert::backup;
+use aspen_migration::migration::detect::decide::table::Decision;
+use aspen_migration::migration::progress::{MigrationEvent, Observer, Phase, Unit};
+use aspen_migration::rows::kind::FileKind;
 
 /// How often progress is reported.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -265,8 +265,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::http::{self, AppState};
-    use crate::os::systemd_notify::Notify;
     use crate::service::start_watchdog::StartWatchdog;
+    use aspen_base::os::systemd_notify::Notify;
 
     /// Regression test: until the first progress report, `/health` and `/metrics` showed an empty
     /// name.

@@ -12,7 +12,7 @@ use std::time::Instant;
 pub(super) use self::render::{ProgressSinks, progress_for_peers};
 use self::time_left::SpeedSample;
 use crate::http::KeptFile;
-use crate::migration::progress::Phase;
+use aspen_migration::migration::progress::Phase;
 
 /// The share of the catch-up in the progress of a live migration. The true one depends on the load.
 const CATCH_UP_PERCENT: f64 = 10.0;

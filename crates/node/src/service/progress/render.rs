@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use super::{StartProgress, StartStage};
 use crate::http::{self, AppState, NodePhase};
-use crate::migration::progress::{Phase, Unit};
-use crate::os::systemd_notify::Notify;
-use crate::protocol::api::responses::LiveMigration;
 use crate::raft::MigrationProgress;
 use crate::service::start_watchdog::StartWatchdog;
+use aspen_base::os::systemd_notify::Notify;
+use aspen_base::protocol::api::responses::LiveMigration;
+use aspen_migration::migration::progress::{Phase, Unit};
 
 /// Where the progress of a start is reported: systemd, the watchdog and the API.
 pub(in crate::service) struct ProgressSinks {

@@ -8,18 +8,18 @@ use std::path::Path;
 
 use super::check_manual_start::data_dir_of_service;
 use super::listeners::{Listener, ports_of_node_in};
-use crate::config::settings::Settings;
-use crate::config::values::Backend;
-use crate::config::{ConfigError, ConfigProblem, LoadedConfig};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect;
-use crate::migration::detect::facts::host_evidence::former_data_dir;
-use crate::migration::detect::messages::{self, ExplainedError};
-use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
-use crate::os::exit::Exit;
 use crate::raft;
 use crate::service::error::NodeError;
+use aspen_base::config::settings::Settings;
+use aspen_base::config::values::Backend;
+use aspen_base::config::{ConfigError, ConfigProblem, LoadedConfig};
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
+use aspen_migration::migration::detect;
+use aspen_migration::migration::detect::facts::host_evidence::former_data_dir;
+use aspen_migration::migration::detect::messages::{self, ExplainedError};
+use aspen_migration::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
 
 /// `warnings` are those about the API's certificate, which the caller has loaded.
 pub(in crate::service) fn run(

@@ -8,17 +8,19 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::config::legacy_unit::{NO_DATA, PENDING_FILE, VARIABLE, drop_in_of, service_config_in};
-use crate::config::unit_note::{self, UnitNote};
-use crate::config::values::Backend;
-use crate::config::{DEFAULT_FILE, LoadedConfig};
-use crate::fs::names::DataDir;
-use crate::fs::{durable, shell_quote};
-use crate::migration::detect::facts::host_evidence::{is_packaged, service_of_config};
-use crate::migration::detect::summary::{DataSummary, has_served};
-use crate::os::own_unit;
 use crate::service::environment::{environment, legacy_data_dir};
 use crate::service::error::NodeError;
+use aspen_base::config::legacy_unit::{
+    NO_DATA, PENDING_FILE, VARIABLE, drop_in_of, service_config_in,
+};
+use aspen_base::config::unit_note::{self, UnitNote};
+use aspen_base::config::values::Backend;
+use aspen_base::config::{DEFAULT_FILE, LoadedConfig};
+use aspen_base::fs::names::DataDir;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::os::own_unit;
+use aspen_migration::migration::detect::facts::host_evidence::{is_packaged, service_of_config};
+use aspen_migration::migration::detect::summary::{DataSummary, has_served};
 
 /// The package keeps the program that it replaces under this name.
 const REPLACED_PROGRAM: &str = "/usr/bin/aspen-node.legacy";

@@ -6,10 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::LoadedConfig;
-use crate::fs::durable::{self, has_node_data};
-use crate::migration::detect::facts::host_evidence::service_that_uses;
 use crate::service::error::NodeError;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::durable::{self, has_node_data};
+use aspen_migration::migration::detect::facts::host_evidence::service_that_uses;
 
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.

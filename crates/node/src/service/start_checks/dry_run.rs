@@ -7,17 +7,17 @@ use std::sync::Arc;
 use nix::unistd::{AccessFlags, access};
 
 use super::listeners::Listener;
-use crate::config::LoadedConfig;
-use crate::fs::durable;
-use crate::fs::lock::{self, LockError};
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::report;
-use crate::migration::detect::plan::{StartPlan, Unchecked};
-use crate::migration::detect::request::PlanCaller;
-use crate::migration::detect::summary::has_served;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
 use crate::service::migration_options;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::durable;
+use aspen_base::fs::lock::{self, LockError};
+use aspen_base::fs::names::DataDir;
+use aspen_migration::migration::detect::messages::report;
+use aspen_migration::migration::detect::plan::{StartPlan, Unchecked};
+use aspen_migration::migration::detect::request::PlanCaller;
+use aspen_migration::migration::detect::summary::has_served;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
@@ -69,7 +69,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let _ = writeln!(
         std::io::stdout(),
         "{}",
-        crate::telemetry::visible_lines(&lines.join("\n"))
+        aspen_base::telemetry::visible_lines(&lines.join("\n"))
     );
     if let Some(NodeError::Lock(LockError::Held { path, owner })) = errors.first() {
         return Err(NodeError::DryRunWhileRunning {

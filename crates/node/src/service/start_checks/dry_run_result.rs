@@ -5,28 +5,28 @@ use std::path::Path;
 use super::check_config::start_errors;
 use super::check_legacy_unit::require_plain_start;
 use super::dry_run::check_start;
-use crate::config::LoadedConfig;
-use crate::fs::lock::LockError;
-use crate::fs::names::DataDir;
-use crate::migration::detect::messages::report;
-use crate::os::exit::Exit;
 use crate::service::error::NodeError;
-use crate::telemetry::Chain;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::lock::LockError;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
+use aspen_base::telemetry::Chain;
+use aspen_migration::migration::detect::messages::report;
 
 /// What a start with some settings would do.
 #[derive(Debug, Default)]
-pub(crate) struct DryRunResult {
-    pub(crate) steps: Vec<String>,
-    pub(crate) warnings: Vec<String>,
+pub struct DryRunResult {
+    pub steps: Vec<String>,
+    pub warnings: Vec<String>,
     /// The message and the exit code of each.
-    pub(crate) errors: Vec<(String, Exit)>,
+    pub errors: Vec<(String, Exit)>,
     /// The space for taking over a legacy Raft log.
-    pub(crate) log_bytes: u64,
+    pub log_bytes: u64,
 }
 
 impl DryRunResult {
     /// If `replaces_running_node`, the node that uses the data directory now does not count.
-    pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
+    pub fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
         let (plan, errors) = check_start(loaded);
         let dir = DataDir::new(&loaded.settings.node.data_dir);
         let mut problems = Vec::new();
@@ -48,7 +48,7 @@ impl DryRunResult {
 
 /// Why the next start in a legacy unit would be refused, as far as a few records of its data tell. Its node
 /// may be running. `found_in` is the directory that the unit's drop-in names.
-pub(crate) fn refusal_in_legacy_unit(loaded: &LoadedConfig, found_in: &Path) -> Option<String> {
+pub fn refusal_in_legacy_unit(loaded: &LoadedConfig, found_in: &Path) -> Option<String> {
     let errors = || Vec::from_iter(start_errors(loaded).into_iter().map(NodeError::from));
     let error = require_plain_start(loaded, found_in, Vec::new).err();
     let error = error.or_else(|| NodeError::combine(errors()))?;

@@ -6,13 +6,13 @@ use std::path::Path;
 
 use procfs::process::all_processes;
 
-use crate::config::settings::Settings;
-use crate::fs::names::{self, DataDir};
-use crate::fs::{durable, lock};
-use crate::os::open_files::OpenFiles;
-use crate::os::own_unit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
+use aspen_base::config::settings::Settings;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::{durable, lock};
+use aspen_base::os::open_files::OpenFiles;
+use aspen_base::os::own_unit;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listener {

@@ -24,19 +24,19 @@ use std::sync::atomic::AtomicBool;
 
 use super::error::NodeError;
 use super::migration_options;
-use crate::config::LoadedConfig;
-use crate::fs::durable;
-use crate::fs::names::DataDir;
-use crate::migration::detect;
-use crate::migration::detect::messages;
-use crate::migration::detect::plan::StartPlan;
-use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
-use crate::migration::dry_run::DryRun;
-use crate::migration::progress::{Control, NoObserver};
-use crate::os::exit::Exit;
-use crate::os::own_unit;
-use crate::protocol::advice;
 use crate::raft::{self, StartError};
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
+use aspen_base::os::own_unit;
+use aspen_base::protocol::advice;
+use aspen_migration::migration::detect;
+use aspen_migration::migration::detect::messages;
+use aspen_migration::migration::detect::plan::StartPlan;
+use aspen_migration::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
+use aspen_migration::migration::dry_run::DryRun;
+use aspen_migration::migration::progress::{Control, NoObserver};
 
 /// Returns the plan, and its errors. Temporary failures come first, then errors in the data, then the
 /// others, and I/O errors last.

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::fs;
+use aspen_base::fs;
 
 const MIB: u64 = 1 << 20;
 
@@ -48,7 +48,8 @@ fn the_reserve_is_a_unit_and_what_the_files_can_still_grow_by() {
 #[test]
 fn the_room_that_a_migration_advises_is_enough_to_take_writes() {
     let log_wal = 8 * MIB;
-    let left = crate::migration::convert::checks::RESERVE_BYTES + fs::ROOM_FOR_WRITES_BYTES;
+    let left =
+        aspen_migration::migration::convert::checks::RESERVE_BYTES + fs::ROOM_FOR_WRITES_BYTES;
     let files = Files {
         log_wal,
         ..Files::default()
@@ -75,7 +76,7 @@ fn a_full_disk_refuses_a_put_and_takes_the_largest_batch_of_deletes() {
         space.claim(&[put(1)]),
         Err(SpaceShortage::Full(_))
     ));
-    let writes = [delete(crate::model::limits::MAX_BATCH_KEYS), put(1)];
+    let writes = [delete(aspen_base::model::limits::MAX_BATCH_KEYS), put(1)];
     assert_eq!(space.claim(&writes).unwrap().writes, 1);
 }
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::model::entry::Entry;
 use crate::store::apply::MetadataChange;
 use crate::store::disk_reserve::SpaceRequest;
 use crate::store::{Applied, Effect};
+use aspen_base::model::entry::Entry;
 
 /// The copy's speed is unknown until it has done this much work: about 100 puts.
 const MEASURED_WORK: u64 = 1 << 20;

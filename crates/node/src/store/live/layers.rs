@@ -16,17 +16,6 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use crate::datafile::reader::CheckedPairs;
-use crate::fs::{durable, names};
-use crate::migration::live::LiveSource;
-use crate::model::entry::Entry;
-use crate::model::expiry::{Expiries, Expiry};
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::{self, LogId};
-use crate::rows::read_error::SourceError;
-use crate::rows::sink::StopScan;
-use crate::sqlite;
-use crate::sqlite::expiry::{self, ExpiryTable};
 use crate::store::apply::{self, Rows};
 use crate::store::eviction::Recollection;
 use crate::store::pagination::{self, Collector};
@@ -34,6 +23,17 @@ use crate::store::sqlite::pool::Pool;
 use crate::store::sqlite::read::{GET, in_read_transaction, last_applied, recall};
 use crate::store::sqlite::statements::Statements;
 use crate::store::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
+use aspen_base::fs::{durable, names};
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::{Expiries, Expiry};
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::{self, LogId};
+use aspen_migration::datafile::reader::CheckedPairs;
+use aspen_migration::migration::live::LiveSource;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::rows::sink::StopScan;
+use aspen_migration::sqlite;
+use aspen_migration::sqlite::expiry::{self, ExpiryTable};
 
 /// Sets up the scratch file. WAL mode lets reads run during a write, and a rollback in that mode needs no
 /// disk space.

@@ -33,11 +33,11 @@ pub(super) use self::layers::Layers;
 use super::backend::StorageBackend;
 use super::compaction::{ReadLog, Replayer};
 use super::{Applied, Effect, StorageError};
-use crate::fs::names::DataDir;
-use crate::migration::Prepared;
-use crate::migration::live::LiveSource;
-use crate::model::entry::Entry;
-use crate::redb::check::CommitChoice;
+use aspen_base::fs::names::DataDir;
+use aspen_base::model::entry::Entry;
+use aspen_migration::migration::Prepared;
+use aspen_migration::migration::live::LiveSource;
+use aspen_migration::redb::check::CommitChoice;
 
 /// The last round, during which writes wait, begins once the copy is no more than this much
 /// [work](AppliedCounts::work) behind: about 100 puts.

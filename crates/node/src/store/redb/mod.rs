@@ -53,18 +53,18 @@ use super::{
     Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError, backend,
     snapshot_file,
 };
-use crate::config::values::Backend;
-use crate::fs::durable;
-use crate::fs::same_file::ExaminedFile;
-use crate::model::entry::{Entry, Payload};
-use crate::model::expiry::Expiries;
-use crate::model::raft_metadata::{self, LogId};
-use crate::os::blocking_pool::assert_may_wait;
-use crate::redb::locked_file::LockedFile;
-use crate::redb::open::{Opened, commit_empty, contained, missing_table};
-use crate::redb::{expiry, open, tables};
-use crate::rows::metadata::Metadata;
 use crate::store::eviction::Recollection;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::model::entry::{Entry, Payload};
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::raft_metadata::{self, LogId};
+use aspen_base::os::blocking_pool::assert_may_wait;
+use aspen_migration::redb::locked_file::LockedFile;
+use aspen_migration::redb::open::{Opened, commit_empty, contained, missing_table};
+use aspen_migration::redb::{expiry, open, tables};
+use aspen_migration::rows::metadata::Metadata;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);

@@ -9,15 +9,15 @@ use redb::ReadableTableMetadata as _;
 
 use super::scan::{Row, each_row, metadata_records};
 use super::{KV, RedbBackend};
-use crate::fs::{durable, page_cache};
-use crate::redb::expiry;
-use crate::redb::open::contained;
-use crate::redb::pinned::PinnedCommit;
-use crate::rows::metadata::Metadata;
-use crate::rows::stream::RowSender;
 use crate::store::StorageError;
 use crate::store::backend::ReadView;
 use crate::store::digest::Digesting;
+use aspen_base::fs::{durable, page_cache};
+use aspen_migration::redb::expiry;
+use aspen_migration::redb::open::contained;
+use aspen_migration::redb::pinned::PinnedCommit;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::stream::RowSender;
 
 pub(super) struct RedbView<'a> {
     backend: &'a RedbBackend,

@@ -6,8 +6,8 @@ use redb::{ReadTransaction, ReadableTable as _, TableError};
 
 use super::write::{corrupt, decode, index_and_record};
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, META};
-use crate::model::raft_metadata;
 use crate::store::eviction::Recollection;
+use aspen_base::model::raft_metadata;
 
 pub(super) fn recall(
     read: &ReadTransaction,

@@ -16,20 +16,20 @@ use redb::{
 use super::read_view::RedbView;
 use super::write::apply_rows;
 use super::{DatabaseState, RedbBackend, open, read_applied};
-use crate::datafile::reader::stream::stream;
-use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names};
-use crate::model::raft_metadata::LogId;
-use crate::redb::build::v3;
-use crate::redb::open::{Opened, contained};
-use crate::redb::tables;
-use crate::rows::control::CopyControl;
-use crate::rows::expected::Expected;
-use crate::rows::metadata::Metadata;
-use crate::rows::stream::{self, ReadSummary};
 use crate::store::backend::ReadView as _;
 use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::datafile::reader::stream::stream;
+use aspen_migration::redb::build::v3;
+use aspen_migration::redb::open::{Opened, contained};
+use aspen_migration::redb::tables;
+use aspen_migration::rows::control::CopyControl;
+use aspen_migration::rows::expected::Expected;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::stream::{self, ReadSummary};
 
 /// redb counts the pages in use by reading them all. So in a file larger than this, they are counted only
 /// to decide whether a copy fits on the disk.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
 
 use super::{IDEMPOTENCY, IdempotencyRow, KV, META};
-use crate::redb::open::contained;
+use aspen_migration::redb::open::contained;
 
 pub(super) fn metadata_records(
     read: &ReadTransaction,

@@ -1,13 +1,13 @@
 //! Tests that apply only to redb. The tests for all backends are in `store::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::datafile::reader::Source;
-use crate::migration::detect::facts::corrupt_records::require_usable;
-use crate::model::entry::Request;
-use crate::redb::build::v3;
-use crate::redb::header::Header;
-use crate::redb::tables::FileRole;
 use crate::store::tests::Served;
+use aspen_base::model::entry::Request;
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::migration::detect::facts::corrupt_records::require_usable;
+use aspen_migration::redb::build::v3;
+use aspen_migration::redb::header::Header;
+use aspen_migration::redb::tables::FileRole;
 
 /// The offset of the flags in the file's header.
 const FLAGS: usize = 9;
@@ -115,7 +115,7 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
         .with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
     let failed = failed.unwrap_err();
     assert!(!failed.is_full());
-    assert_eq!(failed.exit(), crate::os::exit::Exit::Io);
+    assert_eq!(failed.exit(), aspen_base::os::exit::Exit::Io);
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
     let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
@@ -221,7 +221,10 @@ fn a_flipped_bit_in_the_header_that_stops_redb_is_found_beforehand() {
             if planned.is_ok()
                 && let Err(error) = RedbBackend::open(&path)
             {
-                missed.push(format!("{at}.{bit}: {}", crate::telemetry::Chain(&error)));
+                missed.push(format!(
+                    "{at}.{bit}: {}",
+                    aspen_base::telemetry::Chain(&error)
+                ));
             }
         }
     }

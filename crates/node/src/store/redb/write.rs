@@ -3,16 +3,16 @@
 use redb::{AccessGuard, ReadableTable as _, Table, TableHandle as _, WriteTransaction};
 
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV, META};
-use crate::model::checksum::RowSum;
-use crate::model::entry::Entry;
-use crate::model::expiry::Expiry;
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::RecordError;
-use crate::redb::expiry;
 use crate::store::apply::{self, Effect};
 use crate::store::compaction::ChangedRecords;
 use crate::store::eviction::evicts;
 use crate::store::running_checksum::{self, StoredRows};
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::Expiry;
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_migration::redb::expiry;
 
 /// Applies entries and sets metadata records, in the transaction `write`.
 pub(super) fn apply_rows(
@@ -147,7 +147,7 @@ impl apply::Rows for RedbRows<'_> {
         let mut sum = RowSum::default();
         loop {
             let oldest = index_and_record(tables.records.first()?)?;
-            if !oldest.is_some_and(|(_, oldest)| evicts(&newest, &oldest)) {
+            if !oldest.is_some_and(|(_, oldest)| evicts(newest, &oldest)) {
                 return Ok(sum);
             }
             if let Some((index, row)) = tables.records.pop_first()? {

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::fs::{durable, names};
-use crate::model::raft_metadata::LogId;
 use crate::store::StorageError;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::raft_metadata::LogId;
 
 /// The content of the applied file.
 #[derive(Clone, Copy, Default)]

@@ -39,12 +39,12 @@ use rusqlite::Connection;
 use super::SharedDatabase;
 use super::detect_overwrite::ExpectedContents;
 use super::write::SqliteWriter;
-use crate::fs::{durable, names, shell_quote};
-use crate::os::panics::assert_invariant;
-use crate::sqlite::{self, Access, OpenError, schema};
 use crate::store::{Checkpoint, Sizes, StorageError};
-use crate::telemetry::rate_limit::RateLimit;
-use crate::telemetry::{counters, events, milliseconds};
+use aspen_base::fs::{durable, names, shell_quote};
+use aspen_base::os::panics::assert_invariant;
+use aspen_base::telemetry::rate_limit::RateLimit;
+use aspen_base::telemetry::{counters, events, milliseconds};
+use aspen_migration::sqlite::{self, Access, OpenError, schema};
 
 /// The passes end when at most this much of the log remains to be copied. The last step copies and
 /// syncs that amount in a few milliseconds.

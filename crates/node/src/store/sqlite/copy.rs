@@ -16,15 +16,15 @@ use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::SharedDatabase;
 use super::write::apply_rows;
-use crate::fs::durable::{self, WriteBehind};
-use crate::model::raft_metadata::LogId;
-use crate::os::system_resources::memory;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
-use crate::sqlite::vfs::{with_large_reads, with_large_writes};
-use crate::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, build, expiry, schema};
 use crate::store::compaction::{ReadLog, Replayer};
 use crate::store::{Applied, StorageError, disk_reserve, snapshot_file};
+use aspen_base::fs::durable::{self, WriteBehind};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::system_resources::memory;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::sqlite::vfs::checked_pages::{self, OnMismatch};
+use aspen_migration::sqlite::vfs::{with_large_reads, with_large_writes};
+use aspen_migration::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, build, expiry, schema};
 
 /// SQLite instructions between two checks for a stop request: about 50 rows, whatever their size.
 const INSTRUCTIONS_PER_CHECK: std::ffi::c_int = 256;

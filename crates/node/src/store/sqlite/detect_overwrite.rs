@@ -26,13 +26,13 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::SharedDatabase;
-use crate::model::checksum::Coverage;
-use crate::model::raft_metadata::LogId;
-use crate::rows::metadata::Metadata;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
-use crate::sqlite::{self, Access, wal_matches_database};
 use crate::store::StorageError;
+use aspen_base::model::checksum::Coverage;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::sqlite::vfs::checked_pages::{self, OnMismatch};
+use aspen_migration::sqlite::{self, Access, wal_matches_database};
 
 /// What the node expects to find in its open database. Anything else means that the file was overwritten.
 pub(super) struct ExpectedContents {

@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::SharedDatabase;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::vfs::checked_pages;
 use crate::store::{Fault, StorageError};
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::sqlite::vfs::checked_pages;
 
 /// How often one operation is retried after page checksums were renewed. One renewal may not be enough,
 /// because a checkpoint can bring in more of another program's pages. If the operation still fails after

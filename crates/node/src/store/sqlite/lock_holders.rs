@@ -15,8 +15,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{F_UNLCK, F_WRLCK};
 use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
-use crate::fs::{durable, lock, names, shell_quote};
 use crate::store::StorageError;
+use aspen_base::fs::{durable, lock, names, shell_quote};
 
 /// The bytes of the database that a connection locks from its first read until it is closed.
 const SHARED: (i64, i64) = (0x4000_0002, 510);
@@ -26,7 +26,7 @@ const WRITE: u64 = 120;
 const READ: std::ops::RangeInclusive<u64> = 123..=127;
 
 /// Fails if another process has the database of a stopped node open.
-pub(crate) fn require_unused(path: &Path) -> Result<(), StorageError> {
+pub fn require_unused(path: &Path) -> Result<(), StorageError> {
     durable::open(path).map_or(Ok(()), |file| require_no_other_user(path, &file))
 }
 

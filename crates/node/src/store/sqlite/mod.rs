@@ -75,21 +75,21 @@ use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError,
     backend, running_checksum,
 };
-use crate::config::values::Backend;
-use crate::fs::{durable, names};
-use crate::model::entry::Entry;
-use crate::model::expiry::Expiries;
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::{assert_may_wait, in_background};
-use crate::os::exit::Exit;
-use crate::os::panics::assert_invariant;
-use crate::os::threads;
-use crate::rows::metadata::Metadata;
-use crate::sqlite::vfs::checked_pages;
-use crate::sqlite::{self, Access};
 use crate::store::eviction::Recollection;
-use crate::telemetry::storage_failure::{self, Operation};
-use crate::telemetry::{self, Chain};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::{durable, names};
+use aspen_base::model::entry::Entry;
+use aspen_base::model::expiry::Expiries;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::{assert_may_wait, in_background};
+use aspen_base::os::exit::Exit;
+use aspen_base::os::panics::assert_invariant;
+use aspen_base::os::threads;
+use aspen_base::telemetry::storage_failure::{self, Operation};
+use aspen_base::telemetry::{self, Chain};
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::sqlite::vfs::checked_pages;
+use aspen_migration::sqlite::{self, Access};
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
 /// multiple of the checkpoint threshold: 192 MiB at most. The pause grows to [`LONGEST_PAUSE`]

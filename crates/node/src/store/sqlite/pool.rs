@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
 
-use crate::os::blocking_pool::assert_may_wait;
-use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
-use crate::sqlite::{self, Access, OpenError};
 use crate::store::StorageError;
+use aspen_base::os::blocking_pool::assert_may_wait;
+use aspen_migration::sqlite::vfs::checked_pages::{self, OnMismatch};
+use aspen_migration::sqlite::{self, Access, OpenError};
 
 /// Page cache of one reader, for the upper levels of the trees. The lower levels are in the
 /// kernel's cache, which all readers share.

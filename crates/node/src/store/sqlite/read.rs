@@ -6,13 +6,13 @@ use std::ops::Bound;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql};
 
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::{self, LogId};
-use crate::sqlite;
-use crate::sqlite::expiry::ExpiryTable;
 use crate::store::eviction::Recollection;
 use crate::store::pagination::{self, Collector};
 use crate::store::{PairPage, Query, QueryResult, Range};
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::{self, LogId};
+use aspen_migration::sqlite;
+use aspen_migration::sqlite::expiry::ExpiryTable;
 
 pub(crate) const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 

@@ -14,19 +14,19 @@ use rusqlite::Connection;
 
 use super::SharedDatabase;
 use super::copy::Copying;
-use crate::fs::{durable, page_cache};
-use crate::model::checksum::{Coverage, RowSum};
-use crate::model::raft_metadata::LogId;
-use crate::os::throttle;
-use crate::rows::metadata::Metadata;
-use crate::rows::read_error::SourceError;
-use crate::sqlite::read::SqliteReader;
-use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
-use crate::sqlite::{self, Access, schema, vfs};
 use crate::store::backend::ReadView;
 use crate::store::digest::Digesting;
 use crate::store::{Fault, StorageError};
-use crate::telemetry::Chain;
+use aspen_base::fs::{durable, page_cache};
+use aspen_base::model::checksum::{Coverage, RowSum};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::throttle;
+use aspen_base::telemetry::Chain;
+use aspen_migration::rows::metadata::Metadata;
+use aspen_migration::rows::read_error::SourceError;
+use aspen_migration::sqlite::read::SqliteReader;
+use aspen_migration::sqlite::vfs::checked_pages::{self, OnMismatch};
+use aspen_migration::sqlite::{self, Access, schema, vfs};
 
 impl SharedDatabase {
     /// Runs `work` on a view, and records any corruption that it finds. If the view has met a failed

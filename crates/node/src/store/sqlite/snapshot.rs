@@ -27,10 +27,10 @@ use rusqlite::Connection;
 use super::checkpoint::{Checkpointer, TRUNCATE};
 use super::write::SqliteWriter;
 use super::{SharedDatabase, lock_holders};
-use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names, open_elsewhere};
-use crate::sqlite;
 use crate::store::{Applied, StorageError, snapshot_file};
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::fs::{durable, names, open_elsewhere};
+use aspen_migration::sqlite;
 
 /// How long an exchange is retried while another program has the database open. Many programs have it
 /// open only for a moment, such as a child process between `fork` and `exec`.

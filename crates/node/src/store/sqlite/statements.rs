@@ -4,15 +4,15 @@ use rusqlite::types::Type;
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _};
 
 use super::read::index_and_record;
-use crate::model::checksum::RowSum;
-use crate::model::expiry::Expiry;
-use crate::model::idempotency::IdempotencyRecord;
-use crate::model::raft_metadata::RecordError;
-use crate::sqlite::expiry::ExpiryTable;
-use crate::sqlite::{self, replaced_pair};
 use crate::store::apply::Rows;
 use crate::store::eviction::evicts;
 use crate::store::running_checksum::StoredRows;
+use aspen_base::model::checksum::RowSum;
+use aspen_base::model::expiry::Expiry;
+use aspen_base::model::idempotency::IdempotencyRecord;
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_migration::sqlite::expiry::ExpiryTable;
+use aspen_migration::sqlite::{self, replaced_pair};
 
 /// The rows of an open transaction.
 pub(crate) struct Statements<'a> {
@@ -132,7 +132,7 @@ impl Rows for Statements<'_> {
         let mut last = None;
         while let Some(row) = rows.next()?
             && let (index, record) = index_and_record(row)?
-            && evicts(&newest, &record)
+            && evicts(newest, &record)
         {
             let key = row.get_ref(2)?.as_str()?;
             sum += RowSum::idempotent(index, key, row.get_ref(1)?.as_blob()?);

@@ -8,10 +8,10 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
-use crate::model::entry::{Idempotent, Outcome, Payload, Plain, Request};
-use crate::sqlite::build::create_empty;
 use crate::store::Range;
 use crate::store::tests::{Served, scrub};
+use aspen_base::model::entry::{Idempotent, Outcome, Payload, Plain, Request};
+use aspen_migration::sqlite::build::create_empty;
 
 mod crashes;
 

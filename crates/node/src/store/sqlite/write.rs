@@ -17,16 +17,16 @@ use rusqlite::Connection;
 use super::detect_overwrite::ExpectedContents;
 use super::statements::Statements;
 use super::wal_monitor::WalMonitor;
-use crate::fs::{durable, lock, names, page_cache};
-use crate::model::entry::Entry;
-use crate::model::raft_metadata::LogId;
-use crate::os::panics::assert_invariant;
-use crate::sqlite::vfs::checked_pages::{self, OnMismatch};
-use crate::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::store::StorageError;
 use crate::store::apply::Effect;
 use crate::store::compaction::ChangedRecords;
 use crate::store::running_checksum;
+use aspen_base::fs::{durable, lock, names, page_cache};
+use aspen_base::model::entry::Entry;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::panics::assert_invariant;
+use aspen_migration::sqlite::vfs::checked_pages::{self, OnMismatch};
+use aspen_migration::sqlite::{self, Access, OpenError, wal_matches_database};
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
 /// writes to random keys seldom read the file. It is the largest part of a node's memory budget of

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Fixture, at, contents, entry, set};
-use crate::model::entry::{Entry, Outcome, Payload, Request};
-use crate::model::limits::MAX_KEY_BYTES;
-use crate::model::raft_metadata::{Membership, NodeAddress};
 use crate::store::{Applied, Range, StorageError};
+use aspen_base::model::entry::{Entry, Outcome, Payload, Request};
+use aspen_base::model::limits::MAX_KEY_BYTES;
+use aspen_base::model::raft_metadata::{Membership, NodeAddress};
 
 const DONE: Outcome = Outcome::Done { deleted: 0 };
 
@@ -356,7 +356,7 @@ fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_ope
             let refused = super::try_open(fixture.backend, fixture.dir.path())
                 .err()
                 .unwrap();
-            let refused = crate::telemetry::Chain(&refused).to_string();
+            let refused = aspen_base::telemetry::Chain(&refused).to_string();
             assert!(refused.contains("uses feature level 9"), "{refused}");
         }
     }

@@ -3,10 +3,10 @@
 use std::sync::atomic::AtomicBool;
 
 use super::{Backend, Fixture, entry, file, once, open, scrub, set};
-use crate::model::checksum::CHECKSUM;
-use crate::model::entry::{Entry, Plain, Request, Transaction};
 use crate::store::eviction::MAX_RECORDS;
 use crate::store::{StorageError, verify_snapshot};
+use aspen_base::model::checksum::CHECKSUM;
+use aspen_base::model::entry::{Entry, Plain, Request, Transaction};
 
 fn with_ttl(index: u64, key: &str) -> Entry {
     let transaction = Transaction {

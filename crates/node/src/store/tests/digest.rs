@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{Backend, Fixture, at, digest, entry, once, set};
-use crate::model::digest::{Digester, RowsDigest};
-use crate::model::entry::{Plain, Request};
 use crate::store::StorageError;
+use aspen_base::model::digest::{Digester, RowsDigest};
+use aspen_base::model::entry::{Plain, Request};
 
 fn put(key: &str, value: &str) -> Plain {
     Plain::Set {

@@ -6,9 +6,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Fixture, file, scrub, set, try_open};
-use crate::model::entry::Entry;
-use crate::os::exit::Exit;
-use crate::raft_log::Log;
+use aspen_base::model::entry::Entry;
+use aspen_base::os::exit::Exit;
+use aspen_migration::raft_log::Log;
 
 pub(super) const PAGE_BYTES: usize = 4096;
 

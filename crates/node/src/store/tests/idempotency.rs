@@ -2,8 +2,8 @@
 //! often it is in the log; and what is remembered of it is bounded.
 
 use super::{Fixture, at, digest, once, set};
-use crate::model::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, Plain};
 use crate::store::eviction::{MAX_BYTES, MAX_RECORDS};
+use aspen_base::model::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, Plain};
 
 fn put(key: &str, value: &str) -> Plain {
     Plain::Set {

@@ -1,12 +1,12 @@
 //! A live migration switches only to a copy that has applied the same entries with the same results.
 
 use super::*;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::migration::MigrationOptions;
-use crate::migration::live::{self, StorageToOpen};
-use crate::migration::progress::{Control, NoObserver};
 use crate::store::{CatchUp, StateMachine};
+use aspen_base::fs::lock::LockedDir;
+use aspen_base::fs::names::DataDir;
+use aspen_migration::migration::MigrationOptions;
+use aspen_migration::migration::live::{self, StorageToOpen};
+use aspen_migration::migration::progress::{Control, NoObserver};
 
 /// Closes a redb fixture, and serves its file as the source of a live migration. The returned function
 /// copies the file, lets the copy catch up with the given entries, and switches to the copy.

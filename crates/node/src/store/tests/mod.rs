@@ -25,11 +25,11 @@ use super::memory::Memory;
 use super::redb::RedbBackend;
 use super::sqlite::SqliteBackend;
 use super::{Range, Scrub, StateDigests, StateMachine, StorageError};
-use crate::fs::durable;
-use crate::model::entry::{Entry, Idempotent, Outcome, Payload, Plain, Request};
-use crate::model::raft_metadata::LogId;
-use crate::redb::build::v3;
-use crate::sqlite::build;
+use aspen_base::fs::durable;
+use aspen_base::model::entry::{Entry, Idempotent, Outcome, Payload, Plain, Request};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_migration::redb::build::v3;
+use aspen_migration::sqlite::build;
 
 /// A backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

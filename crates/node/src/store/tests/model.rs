@@ -6,13 +6,13 @@ use proptest::prelude::*;
 
 use super::live::serve_live;
 use super::{Backend, Fixture, contents, digest, entry};
-use crate::model::entry::{
+use crate::store::eviction::{MAX_BYTES, MAX_RECORDS};
+use crate::store::{Query, Range, StateMachine};
+use aspen_base::model::entry::{
     Entry, Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request, Transaction,
     UnmetCondition,
 };
-use crate::model::expiry::Expiries;
-use crate::store::eviction::{MAX_BYTES, MAX_RECORDS};
-use crate::store::{Query, Range, StateMachine};
+use aspen_base::model::expiry::Expiries;
 
 type Pairs = BTreeMap<String, String>;
 

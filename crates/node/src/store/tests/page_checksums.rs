@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use super::{Backend, Fixture, contents, entry, file, open, scrub, set, try_open};
-use crate::fs::names;
-use crate::model::entry::Request;
-use crate::os::exit::Exit;
-use crate::sqlite::vfs::arriving_pages::ArrivingPages;
-use crate::sqlite::vfs::page_checksum::{PAGE_BYTES, is_intact, is_kept};
-use crate::sqlite::{self, Access};
 use crate::store::StorageError;
+use aspen_base::fs::names;
+use aspen_base::model::entry::Request;
+use aspen_base::os::exit::Exit;
+use aspen_migration::sqlite::vfs::arriving_pages::ArrivingPages;
+use aspen_migration::sqlite::vfs::page_checksum::{PAGE_BYTES, is_intact, is_kept};
+use aspen_migration::sqlite::{self, Access};
 
 const KEYS: u64 = 600;
 const INDEX_LEAF: u8 = 10;
@@ -95,7 +95,7 @@ fn databases_snapshots_backups_and_compactions_have_a_checksum_on_each_page() {
         let copy = fixture.empty_file("copy");
         source.store.write_snapshot(&copy).unwrap();
         assert_eq!(failed_pages(&copy), 0, "{:?}", source.backend);
-        sqlite::backup::mark(&crate::fs::durable::open_to_write(&copy).unwrap()).unwrap();
+        sqlite::backup::mark(&aspen_base::fs::durable::open_to_write(&copy).unwrap()).unwrap();
         assert_eq!(failed_pages(&copy), 0);
         fixture.store.install_snapshot(&copy).unwrap();
         assert_eq!(failed_pages(&path), 0);

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use super::{Backend, Fixture, contents, file, set};
-use crate::fs::names::sqlite_companions;
 use crate::store::{discard_snapshot, inspect_snapshot};
+use aspen_base::fs::names::sqlite_companions;
 
 /// A state machine with long values.
 fn filled() -> Fixture {

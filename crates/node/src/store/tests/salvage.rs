@@ -10,11 +10,11 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::faults::{PAGE_BYTES, entries};
 use super::{Fixture, contents, file, set};
-use crate::Backend;
-use crate::datafile::reader::Source;
-use crate::datafile::reader::salvage::salvage;
-use crate::model::entry::{Entry, Payload, Request};
-use crate::sqlite::vfs::page_checksum;
+use aspen_base::config::values::Backend;
+use aspen_base::model::entry::{Entry, Payload, Request};
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::datafile::reader::salvage::salvage;
+use aspen_migration::sqlite::vfs::page_checksum;
 
 type Rows = BTreeMap<String, String>;
 
@@ -174,7 +174,7 @@ fn with_reserved_bytes(path: &Path, reserved: u8) -> Rows {
     std::fs::write(path, empty).unwrap();
     let connection = open();
     connection
-        .execute_batch(&format!("BEGIN; {}", crate::sqlite::SCHEMA))
+        .execute_batch(&format!("BEGIN; {}", aspen_migration::sqlite::SCHEMA))
         .unwrap();
     let rows = Rows::from_iter((0..100).map(|n| (format!("key {n}"), "value".repeat(n * 17))));
     for row in &rows {

@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{BACKENDS, Backend, Fixture, ON_DISK, at, contents, digest, once, set};
-use crate::fs::names;
-use crate::model::entry::{Entry, Outcome, Payload, Plain};
-use crate::model::raft_metadata::Membership;
 use crate::store::{StateMachine, StorageError};
+use aspen_base::fs::names;
+use aspen_base::model::entry::{Entry, Outcome, Payload, Plain};
+use aspen_base::model::raft_metadata::Membership;
 
 fn membership(index: u64) -> Entry {
     Entry {
@@ -94,7 +94,8 @@ fn a_snapshot_of_any_backend_installs_into_any_backend() {
 
 /// A snapshot as release 0.1.0 wrote it, in `dir`. It gave the same as a backup.
 fn earlier_snapshot(dir: &Path) -> PathBuf {
-    const ARCHIVE: &[u8] = include_bytes!("../../../tests/fixtures/release-0.1.0/backup.tar.zst");
+    const ARCHIVE: &[u8] =
+        include_bytes!("../../../../../tests/fixtures/release-0.1.0/backup.tar.zst");
     let mut archive = ruzstd::decoding::StreamingDecoder::new(ARCHIVE).unwrap();
     let mut tar = Command::new("tar");
     tar.args(["-x", "--strip-components=1", "-C"]).arg(dir);

@@ -11,7 +11,7 @@ use crate::config::sources::fragments::ConfigSource;
 
 /// The legacy flags of a command line: each one's setting, name and value.
 #[derive(Clone, Default)]
-pub(crate) struct LegacyFlags(Vec<(&'static LegacyKey, &'static str, OsString)>);
+pub struct LegacyFlags(Vec<(&'static LegacyKey, &'static str, OsString)>);
 
 /// Shows no value, because one may be a password.
 impl fmt::Debug for LegacyFlags {

@@ -18,7 +18,7 @@ use crate::input::words;
 pub(crate) mod file;
 mod flags;
 
-pub(crate) use self::flags::LegacyFlags;
+pub use self::flags::LegacyFlags;
 
 impl ConfigSource {
     /// Adds a legacy setting from a variable or a flag.

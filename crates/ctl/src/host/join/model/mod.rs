@@ -14,15 +14,15 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use self::world::{Machine, World, line_at};
 use super::facts::{Caller, JoinRequest};
-use crate::config::cluster_file::{ApiAuthority, ClusterFile};
-use crate::config::values::Secret;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::history::{self, Subject};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::restore::members::MemberSources;
-use crate::ctl::host::rotate::plan::{Fingerprints, holder_of_new_token, rounds};
-use crate::ctl::host::samples;
-use crate::ctl::host::steps::{ClusterStep, Step};
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::history::{self, Subject};
+use crate::host::refusal::Refusal;
+use crate::host::restore::members::MemberSources;
+use crate::host::rotate::plan::{Fingerprints, holder_of_new_token, rounds};
+use crate::host::samples;
+use crate::host::steps::{ClusterStep, Step};
+use aspen_base::config::cluster_file::{ApiAuthority, ClusterFile};
+use aspen_base::config::values::Secret;
 
 const ACTIONS: usize = 25;
 const REPLACE: JoinRequest = JoinRequest {

@@ -3,27 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::config::known_members::KnownMembers;
-use crate::config::values::Secret;
-use crate::ctl::connection::explore::Responses;
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::credentials::{Credential, CredentialPair};
-use crate::ctl::host::cluster::history::{self, MemberHistory, Subject, Values};
-use crate::ctl::host::cluster::survey::{ClusterSurvey, Nodes};
-use crate::ctl::host::cluster::{host_of, http_of};
-use crate::ctl::host::join::config::MemberConfig;
-use crate::ctl::host::join::decision::{JoinAction, JoinDecision};
-use crate::ctl::host::join::facts::{JoinFacts, JoinRequest, NodeState, OwnData, UnfinishedJoin};
-use crate::ctl::host::join::plan;
-use crate::ctl::host::join::probe::{ProbeResults, Problem};
-use crate::ctl::host::plan::Plan;
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::samples;
-use crate::ctl::host::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
-use crate::protocol::api::requests::Role;
-use crate::protocol::api::responses::{Member, Status};
-use crate::protocol::member_settings::{
+use crate::connection::explore::Responses;
+use crate::error::CtlError;
+use crate::host::cluster::credentials::{Credential, CredentialPair};
+use crate::host::cluster::history::{self, MemberHistory, Subject, Values};
+use crate::host::cluster::survey::{ClusterSurvey, Nodes};
+use crate::host::cluster::{host_of, http_of};
+use crate::host::join::config::MemberConfig;
+use crate::host::join::decision::{JoinAction, JoinDecision};
+use crate::host::join::facts::{JoinFacts, JoinRequest, NodeState, OwnData, UnfinishedJoin};
+use crate::host::join::plan;
+use crate::host::join::probe::{ProbeResults, Problem};
+use crate::host::plan::Plan;
+use crate::host::refusal::Refusal;
+use crate::host::samples;
+use crate::host::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
+use aspen_base::config::cluster_file::{ClusterFile, MemberLine};
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::config::values::Secret;
+use aspen_base::protocol::api::requests::Role;
+use aspen_base::protocol::api::responses::{Member, Status};
+use aspen_base::protocol::member_settings::{
     ApiProtection, TokenDigest, TokenFingerprints, roles_with_other_tokens,
 };
 

@@ -4,12 +4,12 @@
 use std::cell::RefCell;
 
 use super::{Host, execute};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::plan::step_names::name;
-use crate::ctl::host::plan::{Plan, Undo};
-use crate::ctl::host::steps::{DataStep, FileStep, Step, UnitStep};
-use crate::fs::names::DataDir;
-use crate::os::exit::Exit;
+use crate::error::CtlError;
+use crate::host::plan::step_names::name;
+use crate::host::plan::{Plan, Undo};
+use crate::host::steps::{DataStep, FileStep, Step, UnitStep};
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
 
 #[derive(Default)]
 struct Recorder {

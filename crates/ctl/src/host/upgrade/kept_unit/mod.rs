@@ -27,22 +27,22 @@ use self::program::Program;
 use super::config::{ConfigOrigin, ServiceConfig};
 use super::legacy_node::{self, NodeToUpgrade};
 use super::{directives, service_choice, set_up, to_sqlite};
-use crate::config::launch::Launch;
-use crate::config::legacy_unit::{self, NO_DATA};
-use crate::config::rewrite::{NewSetting, with_settings};
-use crate::config::translate::Translation;
-use crate::config::unit_note::UnitNote;
-use crate::config::{ConfigError, LoadedConfig, without_conflicts};
-use crate::ctl::error::CtlError;
-use crate::ctl::host::cluster::dialled;
-use crate::ctl::host::facts::hooks;
-use crate::ctl::host::facts::nodes::{FoundNode, HostFacts};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::drop_ins::{self, quoted, settings_of_operator};
-use crate::ctl::host::setup::own_unit;
-use crate::ctl::host::systemd::unit_file::UnitSettings;
-use crate::ctl::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
-use crate::fs::{durable, names, shell_quote};
+use crate::error::CtlError;
+use crate::host::cluster::dialled;
+use crate::host::facts::hooks;
+use crate::host::facts::nodes::{FoundNode, HostFacts};
+use crate::host::refusal::Refusal;
+use crate::host::service::drop_ins::{self, quoted, settings_of_operator};
+use crate::host::setup::own_unit;
+use crate::host::systemd::unit_file::UnitSettings;
+use crate::host::upgrade_record::{KEPT_UNIT_VERSION, KeptUnit, UpgradeRecord};
+use aspen_base::config::launch::Launch;
+use aspen_base::config::legacy_unit::{self, NO_DATA};
+use aspen_base::config::rewrite::{NewSetting, with_settings};
+use aspen_base::config::translate::Translation;
+use aspen_base::config::unit_note::UnitNote;
+use aspen_base::config::{ConfigError, LoadedConfig, without_conflicts};
+use aspen_base::fs::{durable, names, shell_quote};
 
 const NO_FILE: &str = "/dev/null";
 const INSECURE: &str = "ASPEN_HTTP__INSECURE";
@@ -86,9 +86,7 @@ pub(super) fn of(node: &FoundNode, host: &HostFacts) -> Result<NodeToUpgrade, Ct
 }
 
 /// The record that `--keep-unit` would have left of a unit which the package has set up instead.
-pub(in crate::ctl::host) fn record_of_prepared(
-    node: &FoundNode,
-) -> Result<UpgradeRecord, CtlError> {
+pub(in crate::host) fn record_of_prepared(node: &FoundNode) -> Result<UpgradeRecord, CtlError> {
     let (translation, _) = legacy_node::translate(node)?;
     let mut record = legacy_node::first_record(node, &translation)?;
     let kept = on_sqlite(own_unit::own_lines(&node.unit.name).unwrap_or_default());
@@ -99,11 +97,11 @@ pub(in crate::ctl::host) fn record_of_prepared(
 }
 
 /// The lines of the drop-in for a unit whose program the package has replaced.
-pub(in crate::ctl::host) fn lines_of_replaced(node: &FoundNode) -> Vec<String> {
+pub(in crate::host) fn lines_of_replaced(node: &FoundNode) -> Vec<String> {
     [variable_lines(node), program::readiness_lines(node)].concat()
 }
 
-pub(in crate::ctl::host) fn note_of(unit: &str, data_dir: &Path, host: &HostFacts) -> UnitNote {
+pub(in crate::host) fn note_of(unit: &str, data_dir: &Path, host: &HostFacts) -> UnitNote {
     UnitNote {
         unit: unit.to_owned(),
         data_dir: data_dir.to_owned(),

@@ -6,16 +6,16 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::launch::Launch;
-use crate::ctl::host::facts::nodes::FoundNode;
-use crate::ctl::host::facts::{hooks, programs, wrapper};
-use crate::ctl::host::refusal::Refusal;
-use crate::ctl::host::service::NODE_PROGRAM;
-use crate::ctl::host::service::backend_choice::text_with_sqlite;
-use crate::ctl::host::service::drop_ins::{quoted, settings_of_operator};
-use crate::ctl::host::systemd::trial;
-use crate::ctl::host::systemd::unit_file::{Directive, UnitSettings};
-use crate::fs::durable;
+use crate::host::facts::nodes::FoundNode;
+use crate::host::facts::{hooks, programs, wrapper};
+use crate::host::refusal::Refusal;
+use crate::host::service::NODE_PROGRAM;
+use crate::host::service::backend_choice::text_with_sqlite;
+use crate::host::service::drop_ins::{quoted, settings_of_operator};
+use crate::host::systemd::trial;
+use crate::host::systemd::unit_file::{Directive, UnitSettings};
+use aspen_base::config::launch::Launch;
+use aspen_base::fs::durable;
 
 const FAMILIES: &str = "RestrictAddressFamilies";
 

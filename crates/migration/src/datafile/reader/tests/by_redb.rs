@@ -8,9 +8,9 @@ use redb::{ReadableDatabase as _, ReadableTable as _};
 use redb2::ReadableTable as _;
 
 use crate::datafile::reader::identify;
-use crate::os::panics;
 use crate::redb::overlay::ReadOnlyOverlay;
 use crate::redb::tables;
+use aspen_base::os::panics;
 
 macro_rules! rows {
     (@$redb:ident, $overlay:expr, $table:expr, $key:ty, $value:ty, $own:expr) => {{

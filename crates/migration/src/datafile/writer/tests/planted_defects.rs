@@ -1,8 +1,8 @@
 //! Defects that the loader could have. Each is planted in the pages of a copy, with valid checksums.
 
 use super::*;
-use crate::os::exit::Exit;
 use crate::sqlite::vfs::page_checksum::PAGE_BYTES;
+use aspen_base::os::exit::Exit;
 
 /// Where the header has the number of pages.
 const PAGE_COUNT_AT: usize = 28;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::File;
 
 use super::found;
-use crate::fs::durable;
-use crate::model::digest::Digester;
 use crate::redb::build::raft_log::{LogContents, LogWriter, add_to_digest, verify};
 use crate::redb::build::v3::{RAFT_LOG, RAFT_META, open};
+use aspen_base::fs::durable;
+use aspen_base::model::digest::Digester;
 
 type Entries<'a> = redb::Table<'a, u64, &'static [u8]>;
 type Records<'a> = redb::Table<'a, &'static str, &'static [u8]>;

@@ -8,23 +8,23 @@ use time::OffsetDateTime;
 
 use super::{free_name, list};
 use crate::datafile::reader::Source;
-use crate::fs::durable::{self, DurableError};
-use crate::fs::names::{self, DataDir};
 use crate::migration::history;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::sqlite::vfs::page_checksum;
+use aspen_base::fs::durable::{self, DurableError};
+use aspen_base::fs::names::{self, DataDir};
 
 /// A backup in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LocalBackup {
+pub struct LocalBackup {
     /// The index of the last Raft entry that the backup has applied.
-    pub(crate) applied: u64,
-    pub(crate) path: PathBuf,
+    pub applied: u64,
+    pub path: PathBuf,
 }
 
 /// The backup in `dir` with the highest applied index.
-pub(crate) fn newest(dir: &DataDir) -> Option<LocalBackup> {
+pub fn newest(dir: &DataDir) -> Option<LocalBackup> {
     let of_migration = history::last_backup(dir);
     let of_migration = of_migration.map(|(applied, path)| LocalBackup { applied, path });
     of_migration.max(newest_database(dir))
@@ -49,7 +49,7 @@ fn newest_database(dir: &DataDir) -> Option<LocalBackup> {
 ///
 /// If the old database is at that path, it is renamed to a backup, and the backup's path is returned. Any
 /// other file there is an unused copy, and is removed.
-pub(crate) fn keep_former_database(
+pub fn keep_former_database(
     dir: &DataDir,
     is_exchanged: bool,
 ) -> Result<Option<PathBuf>, DurableError> {

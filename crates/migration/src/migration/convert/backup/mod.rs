@@ -9,7 +9,7 @@
 //! A backup has the same bytes as its source, and is durable before it is used. An identical backup that
 //! exists already is reused, so repeated attempts leave one backup for each source.
 
-pub(crate) mod local;
+pub mod local;
 pub(crate) mod retention;
 
 use std::fs::{File, Metadata};
@@ -24,17 +24,17 @@ use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
 use super::source_file::SourceFile;
-use crate::config::values::BackupKind;
 use crate::datafile::reader::{Identity, identify};
-use crate::fs::durable::{self, COPY_CHUNK, DurableError};
-use crate::fs::names;
-use crate::fs::same_file::ExaminedFile;
 use crate::migration::MigrationError;
 use crate::migration::error::step::BackupError;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::os::{seccomp, throttle};
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
+use aspen_base::config::values::BackupKind;
+use aspen_base::fs::durable::{self, COPY_CHUNK, DurableError};
+use aspen_base::fs::names;
+use aspen_base::fs::same_file::ExaminedFile;
+use aspen_base::os::{seccomp, throttle};
 
 /// The time stamp in a backup's name, in UTC. It has the format of the `date +%Y%m%d-%H%M%S` with which
 /// the operators' migration guide names a manual backup.
@@ -134,7 +134,7 @@ fn stamp_of(source: &Path, candidate: &Path) -> Option<OffsetDateTime> {
 }
 
 /// All files that are named like a backup of `source`, with their time stamps, newest first.
-pub(crate) fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
+pub fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
     let dir = durable::parent(source);
     let read_error = |error| BackupError::Read {
         path: dir.to_owned(),
@@ -168,7 +168,7 @@ pub(crate) fn free_name(source: &Path, mut at: OffsetDateTime) -> PathBuf {
 
 /// Bytes of a file on disk, holes not counted.
 #[must_use]
-pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
+pub fn allocated_bytes(metadata: &Metadata) -> u64 {
     (metadata.blocks() * 512).min(metadata.len())
 }
 
@@ -405,7 +405,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt as _, chown};
 
     use super::*;
-    use crate::config::tests::unprivileged;
+    use common::unprivileged;
     use time::macros::datetime;
 
     #[test]

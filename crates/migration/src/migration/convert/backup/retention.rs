@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use time::{Duration, OffsetDateTime};
 
 use super::{identify_redb, list};
-use crate::fs::durable;
 use crate::migration::error::step::BackupError;
+use aspen_base::fs::durable;
 
 /// A backup is kept at least this long after the time stamp in its name. The operators' migration guide
 /// advises 7 days. One day is added because time stamps are read as UTC, while manual backups are named

@@ -11,9 +11,9 @@ use crate::datafile::reader::tests::{some_leaves, sorted};
 use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::RunInfo;
 use crate::migration::progress::{Control, NoObserver};
-use crate::model::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::redb::tables;
 use crate::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
+use aspen_base::model::idempotency::{IdempotencyRecord, RecordedOutcome};
 
 fn to_sqlite(target: &Path, extra_bytes: u64) -> PlannedWrites<'_> {
     PlannedWrites {

@@ -7,15 +7,15 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::config::values::Backend;
 use crate::datafile::reader::{Identity, identify};
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
 use crate::migration::history::Record;
 use crate::rows::kind::FileKind;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::read::{SqliteError, SqliteReader, hot_journal};
 use crate::sqlite::{self, OpenError};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
 
 /// The facts about the data directory that a decision needs.
 #[derive(Clone, Debug, Default)]

@@ -5,5 +5,5 @@
 //!
 //! No file is changed, except that SQLite may have to roll back an unfinished transaction: see `inspect`.
 
-pub(crate) mod inspect;
-pub(crate) mod table;
+pub mod inspect;
+pub mod table;

@@ -2,8 +2,8 @@
 //! Nothing here touches a file. The plan of a start is in `detect::plan`.
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
-use crate::config::values::Backend;
-use crate::os::exit::Exit;
+use aspen_base::config::values::Backend;
+use aspen_base::os::exit::Exit;
 
 /// What a start does about its state machine. The Raft log is handled separately.
 #[derive(Clone, Debug, PartialEq, Eq)]

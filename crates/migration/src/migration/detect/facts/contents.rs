@@ -13,18 +13,18 @@ use crate::migration::detect::raft_log::{last_writes, stale_ttls};
 use crate::migration::detect::request::{PlanCaller, StartRequest};
 use crate::migration::detect::start_problem::StartProblem;
 use crate::migration::error::step::RaftLogError;
-use crate::model::entry::{Entry, Vote};
-use crate::model::log_records::{
-    self, ACCEPTED, CORRUPTION, IDENTITY, INCARNATION, INSTALLING, NodeIdentity,
-};
-use crate::model::raft_metadata::{self, LogId, Membership};
-use crate::os::exit::Exit;
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
-use crate::telemetry::Chain;
+use aspen_base::model::entry::{Entry, Vote};
+use aspen_base::model::log_records::{
+    self, ACCEPTED, CORRUPTION, IDENTITY, INCARNATION, INSTALLING, NodeIdentity,
+};
+use aspen_base::model::raft_metadata::{self, LogId, Membership};
+use aspen_base::os::exit::Exit;
+use aspen_base::telemetry::Chain;
 
 /// What the state machine and the Raft log hold, at the commits that redb would recover.
 #[derive(Default)]

@@ -21,18 +21,18 @@ use std::os::unix::fs::FileExt as _;
 use crate::datafile::reader::Source;
 use crate::migration::detect::raft_log::log_consistency::LogAndState;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::model::checksum::{CHECKSUM, RowChecksum, RowSum};
-use crate::model::log_records::COMMITTED_MEMBERSHIP;
-use crate::model::raft_metadata::{self, LogId};
 use crate::redb::header::Header;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
+use aspen_base::model::checksum::{CHECKSUM, RowChecksum, RowSum};
+use aspen_base::model::log_records::COMMITTED_MEMBERSHIP;
+use aspen_base::model::raft_metadata::{self, LogId};
 
 /// Fails if `state` can be read, but no node could run on it. This needs no checksum.
-pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
+pub fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
     if state.identity().kind == FileKind::Sqlite {
         require_write_version(state)?;
     } else {

@@ -3,17 +3,17 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::values::Backend;
 use crate::datafile::reader::{Source, identify};
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
 use crate::migration::detect::decide::inspect::{self, Inventory, Places};
 use crate::migration::detect::decide::table::{Decision, StartRefusal, decide};
 use crate::migration::detect::raft_log::stored_log::StoredLog;
 use crate::migration::detect::start_problem::StartProblem;
-use crate::model::raft_metadata::LogId;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::model::raft_metadata::LogId;
 
 /// The files of a start, under the names that they have now.
 #[derive(Debug)]

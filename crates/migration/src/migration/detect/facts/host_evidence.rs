@@ -7,15 +7,15 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
-use crate::config::cluster_record::ClusterRecord;
-use crate::config::known_members::KnownMembers;
-use crate::config::rewrite::{recorded_backup, records_migration};
-use crate::config::{DEFAULT_FILE, LoadedConfig, legacy_unit};
-use crate::fs::durable::{self, has_node_data};
-use crate::fs::lock;
-use crate::fs::names::DataDir;
-use crate::os::own_unit;
+use aspen_base::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::config::known_members::KnownMembers;
+use aspen_base::config::rewrite::{recorded_backup, records_migration};
+use aspen_base::config::{DEFAULT_FILE, LoadedConfig, legacy_unit};
+use aspen_base::fs::durable::{self, has_node_data};
+use aspen_base::fs::lock;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::own_unit;
 
 const DEFAULT_UNIT: &str = "aspen-node";
 /// The directory of the systemd units that the operator owns.
@@ -28,7 +28,7 @@ const KEPT_UNIT_DROP_IN: &str = "zz-aspenctl-keep-unit.conf";
 
 /// The evidence that a node had data. Names of units have no `.service`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HostEvidence {
+pub struct HostEvidence {
     /// The file that shows that the node had data; `None` if there is no evidence.
     pub(crate) sign: Option<PathBuf>,
     /// Whether the node's cluster record says that the cluster has other members.
@@ -127,7 +127,7 @@ impl HostEvidence {
 }
 
 /// The directory in which the node with `config` has last run, if that is another one and still has data.
-pub(crate) fn former_data_dir(config: &LoadedConfig) -> Option<PathBuf> {
+pub fn former_data_dir(config: &LoadedConfig) -> Option<PathBuf> {
     let of_config = service_of_config(config);
     let unit = own_unit::node_service().or(of_config.as_deref());
     let evidence = HostEvidence::in_unit(config, unit);
@@ -151,14 +151,14 @@ fn has_packaged_name(unit: &str) -> bool {
 
 /// Whether `unit` comes from the package. The name alone does not tell, because the operator's own unit
 /// may have the name of a packaged one.
-pub(crate) fn is_packaged(unit: &str) -> bool {
+pub fn is_packaged(unit: &str) -> bool {
     let template = unit.split_inclusive('@').next().unwrap_or(unit);
     let has_local_file = |name| durable::exists(format!("{LOCAL_UNITS}/{name}.service").as_ref());
     has_packaged_name(unit) && !is_kept(unit) && !has_local_file(unit) && !has_local_file(template)
 }
 
 /// The packaged service that has this configuration, unless the node was given another data directory.
-pub(crate) fn service_of_config(config: &LoadedConfig) -> Option<String> {
+pub fn service_of_config(config: &LoadedConfig) -> Option<String> {
     if overrides_data_dir(config) {
         return None;
     }
@@ -193,7 +193,7 @@ fn is_same(a: &Path, b: &Path) -> bool {
 }
 
 /// Like [`service_of`], but first resolves the directory of `file`.
-pub(crate) fn service_that_uses(file: &Path) -> Option<(String, PathBuf)> {
+pub fn service_that_uses(file: &Path) -> Option<(String, PathBuf)> {
     let dir = durable::resolved_dir(durable::parent(file)).ok()?;
     service_of(&dir.join(file.file_name()?))
 }

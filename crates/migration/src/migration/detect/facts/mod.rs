@@ -7,10 +7,10 @@
 //! - `prior_data` and `host_evidence` look for signs of earlier data if the node has none.
 
 pub(super) mod contents;
-pub(crate) mod corrupt_records;
+pub mod corrupt_records;
 pub(super) mod data_files;
-pub(crate) mod host_evidence;
-pub(crate) mod prior_data;
+pub mod host_evidence;
+pub mod prior_data;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,15 +25,15 @@ use self::prior_data::{PriorData, is_legacy_node};
 use super::decide::table::Decision;
 use super::request::{PlanCaller, StartRequest};
 use super::start_problem::StartProblem;
-use crate::config::LoadedConfig;
-use crate::config::cluster_record::ClusterRecord;
-use crate::config::cluster_record::position::RecordedPosition;
-use crate::config::legacy::NamedFile;
-use crate::config::values::Backend;
 use crate::datafile::reader::{identify, legacy_node_ids};
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
 use crate::sqlite::read::hot_journal;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::config::cluster_record::position::RecordedPosition;
+use aspen_base::config::legacy::NamedFile;
+use aspen_base::config::values::Backend;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
 
 /// Everything that was read from the disk for one plan.
 pub(super) struct StartFacts {

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::datafile::reader::Source;
-use crate::fs::durable::{self, has_node_data};
-use crate::fs::names::{self, DataDir};
 use crate::rows::kind::FileKind;
 use crate::sqlite;
+use aspen_base::fs::durable::{self, has_node_data};
+use aspen_base::fs::names::{self, DataDir};
 
 /// Bounds the search: at most this many entries of a directory are examined, and at most this many
 /// subdirectories of the second level.
@@ -28,13 +28,13 @@ const NAME_PARTS: [&str; 7] = [
 ];
 
 /// Where `aspen-backup.service` puts its backups. Each instance has a directory of its own in there.
-pub(crate) const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
+pub const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
 /// The prefix of the directories in which `aspenctl repair` keeps corrupt files.
-pub(crate) const SET_ASIDE_CORRUPT: &str = "set-aside-damaged";
+pub const SET_ASIDE_CORRUPT: &str = "set-aside-damaged";
 
 /// Files and directories which show that a node without a state machine has had data.
 #[derive(Debug)]
-pub(crate) struct PriorData {
+pub struct PriorData {
     /// Files in the data directory: backups, the history, data files under other names.
     files: Vec<PathBuf>,
     /// Other directories that hold data, the most likely one first.

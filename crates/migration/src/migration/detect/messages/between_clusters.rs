@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::migration::detect::facts::contents::identity_in;
 use crate::migration::detect::facts::prior_data::StateFile;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::protocol::advice::MissingData;
+use aspen_base::protocol::advice::MissingData;
 
 /// Whether `file` is known to be of another cluster than `log`.
 pub(super) fn is_foreign(file: &StateFile, log: &StoredLog) -> bool {
@@ -52,8 +52,8 @@ pub(super) fn choices(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::advice::{NodeState, next_step};
     use crate::rows::kind::FileKind;
+    use aspen_base::protocol::advice::{NodeState, next_step};
 
     #[test]
     fn the_latest_file_of_each_cluster_is_listed() {

@@ -3,13 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote::COPY;
-use crate::fs::{durable, shell_quote};
-use crate::input::address::is_address;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::NodeFiles;
 use crate::redb::header::Header;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::shell_quote::COPY;
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::input::address::is_address;
 
 /// The command that begins a new cluster with a node's own state machine.
 pub(crate) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
@@ -23,7 +23,7 @@ pub(crate) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
 }
 
 /// The command that replaces the files in `dir` by a new cluster with the state machine `from`.
-pub(crate) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
+pub fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
     let dir = DataDir::new(dir).absolute();
     let [from, dir] = [from, dir.path()].map(shell_quote::path);
     let command =

@@ -9,8 +9,6 @@ use std::path::Path;
 use super::commands::{drop_commit_command, restore_in, set_files_aside, set_node_aside};
 use super::{between_clusters, restored};
 use crate::datafile::reader::{Source, legacy_node_ids};
-use crate::fs::names::{self, DataDir};
-use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
 use crate::migration::convert::backup::local;
 use crate::migration::detect::decide::inspect::InspectError;
@@ -18,26 +16,28 @@ use crate::migration::detect::facts::contents::identity_in;
 use crate::migration::detect::facts::data_files::log_of;
 use crate::migration::detect::facts::prior_data::{PriorData, is_legacy_node, nightly_backups};
 use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::model::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
-use crate::model::raft_metadata::RecordError;
-use crate::os::exit::Exit;
-use crate::protocol::advice::{
-    BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
-};
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
 use crate::sqlite::OpenError;
 use crate::sqlite::read::SqliteError;
-use crate::telemetry::Chain;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::model::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
+use aspen_base::model::raft_metadata::RecordError;
+use aspen_base::os::exit::Exit;
+use aspen_base::protocol::advice::{
+    BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
+};
+use aspen_base::telemetry::Chain;
 
 /// The message of `error`. If the error is about a corrupt file, the operator's next step is appended.
-pub(crate) fn explain(error: &MigrationError) -> String {
+pub fn explain(error: &MigrationError) -> String {
     explain_with(error, with_next_step)
 }
 
 /// Like [`explain`], for an error in reading a backup.
-pub(crate) fn explain_for_backup(error: &MigrationError) -> String {
+pub fn explain_for_backup(error: &MigrationError) -> String {
     explain_with(error, |finding, _| {
         format!("{finding}. {}", next_step(&NodeState::CorruptBackup))
     })
@@ -61,7 +61,7 @@ fn explain_with(error: &MigrationError, advise: fn(&str, &Path) -> String) -> St
 }
 
 /// Appends the operator's next step to `finding`, a message which says that `path` is corrupt.
-pub(crate) fn with_next_step(finding: &str, path: &Path) -> String {
+pub fn with_next_step(finding: &str, path: &Path) -> String {
     let advice = advice_for(&state_without(path), path);
     format!("{finding}. Check its disk (journalctl -k). {advice}")
 }
@@ -76,7 +76,7 @@ fn advice_for(state: &NodeState, path: &Path) -> String {
 }
 
 /// Whether a legacy node has run in `dir`, and this release has not converted its files.
-pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
+pub fn has_legacy_data(dir: &DataDir) -> bool {
     match StoredLog::peek(&dir.raft_log()) {
         Ok(log) => log.is_legacy(),
         Err(_) if durable::exists(&dir.legacy_sqlite_log()) => true,
@@ -86,7 +86,7 @@ pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
 
 /// The Raft log of the legacy node in `dir`, if the corrupt state machine `state` can be recovered
 /// neither from that log nor from other members, so that its keys have to be salvaged. Otherwise `None`.
-pub(crate) fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<StoredLog> {
+pub fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<StoredLog> {
     let log = StoredLog::peek(&log_of(dir, state))
         .ok()
         .filter(StoredLog::is_legacy)?;
@@ -95,7 +95,7 @@ pub(crate) fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<Stor
 }
 
 /// The next step for the corrupt state machine `path`, if there is a step that may recover all its data.
-pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
+pub fn lossless_recovery(path: &Path) -> Option<String> {
     let state = state_without(path);
     let loses_nothing = matches!(
         state,
@@ -125,7 +125,7 @@ pub(super) fn repair_of(path: &Path) -> Option<String> {
 }
 
 /// The next step if there is no [`lossless_recovery`], and `path` belongs to a node.
-pub(crate) fn lossy_recovery(path: &Path) -> Option<String> {
+pub fn lossy_recovery(path: &Path) -> Option<String> {
     let state = state_without(path);
     matches!(
         state,
@@ -179,7 +179,7 @@ fn corrupt_file(error: &MigrationError) -> Option<&Path> {
 
 /// The file that `error` reports as corrupt. `None` if the error is not about corruption, as when the
 /// operating system has failed.
-pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
+pub fn corrupt_source(error: &SourceError) -> Option<&Path> {
     match error {
         SourceError::Engine(_) => match error.engine() {
             Some(SqliteError::Read { path, .. } | SqliteError::Row { path, .. }) => Some(path),
@@ -200,7 +200,7 @@ pub(crate) fn corrupt_source(error: &SourceError) -> Option<&Path> {
 }
 
 /// Like [`corrupt_source`], for a SQLite database that cannot be opened.
-pub(crate) fn corrupt_database(error: &OpenError) -> Option<&Path> {
+pub fn corrupt_database(error: &OpenError) -> Option<&Path> {
     match error {
         OpenError::Sqlite { path, .. }
         | OpenError::NoTable { path, .. }
@@ -228,12 +228,7 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
 
 /// The state of a node that cannot use its state machine `state`. `has_source` says whether a repair can
 /// rebuild every write, from `log` alone or from a backup that `log` continues.
-pub(crate) fn recovery(
-    dir: &DataDir,
-    state: &Path,
-    log: &StoredLog,
-    has_source: bool,
-) -> NodeState {
+pub fn recovery(dir: &DataDir, state: &Path, log: &StoredLog, has_source: bool) -> NodeState {
     let has_other_members = is_of_member(log);
     let may_have_keys = durable::metadata(state).is_ok_and(|file| file.len() > 0);
     if has_source || has_other_members || may_have_keys {
@@ -248,7 +243,7 @@ pub(crate) fn recovery(
 
 /// The state of a single node whose state machine can be neither repaired nor salvaged. The advice is to
 /// restore the best backup that can be found.
-pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
+pub fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
     let Ok(Some(identity)) = identity_in(log) else {
         return NodeState::Missing(MissingData::NothingLeft);
     };
@@ -288,7 +283,7 @@ pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
 }
 
 /// Whether `log`, which is not a legacy one, shows that its node has other members.
-pub(crate) fn is_of_member(log: &StoredLog) -> bool {
+pub fn is_of_member(log: &StoredLog) -> bool {
     let identity = identity_in(log).ok().flatten();
     let id = identity.map(|identity| identity.node_id);
     // The log remembers the peers that the node has met, but they may have been removed since.

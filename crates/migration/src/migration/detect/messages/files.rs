@@ -8,16 +8,16 @@ use time::OffsetDateTime;
 
 use super::commands::set_database_aside;
 use crate::datafile::reader::Source;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote::{self, COPY};
 use crate::migration::convert::backup;
 use crate::migration::detect::decide::inspect::Inventory;
 use crate::migration::detect::decide::table::StartRefusal;
 use crate::migration::error::Refused;
-use crate::model::rfc3339;
 use crate::redb::tables::FileRole;
 use crate::rows::read_error::SourceError;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::shell_quote::{self, COPY};
+use aspen_base::model::rfc3339;
 
 /// Explains `refusal`. Reads, but changes nothing.
 pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventory) -> Refused {

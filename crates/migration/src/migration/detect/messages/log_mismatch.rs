@@ -4,14 +4,16 @@ use std::path::Path;
 
 use super::commands::{restore, set_node_aside};
 use super::{corruption, ids, members_of, missing_state};
-use crate::config::values::Backend;
-use crate::fs::names::{self, DataDir};
-use crate::fs::{durable, shell_quote};
 use crate::migration::detect::raft_log::stored_log::InvalidLogState;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::{LogMismatch, NodeFiles};
-use crate::model::raft_metadata::LogId;
-use crate::protocol::advice::{Members, MissingData, NewCluster, NodeState, WrongFile, next_step};
+use aspen_base::config::values::Backend;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::advice::{
+    Members, MissingData, NewCluster, NodeState, WrongFile, next_step,
+};
 
 /// Says what is wrong, and gives the next step. The caller puts [`CORRUPTION`](super::CORRUPTION) before
 /// this text, unless the mismatch is that the two files belong to different clusters.

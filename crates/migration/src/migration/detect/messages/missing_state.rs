@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 
 use super::commands::{peer_of, restore_in};
 use super::{CORRUPTION, between_clusters, corruption, listed, members_of, own_log, restored};
-use crate::config::LoadedConfig;
-use crate::config::backup_origins::BackupOrigin;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote::{self, COPY};
 use crate::migration::detect::facts::host_evidence::HostEvidence;
 use crate::migration::detect::facts::prior_data::{
     PriorData, StateFile, is_legacy_node, state_file,
 };
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::ForeignData;
-use crate::model::raft_metadata::LogId;
-use crate::protocol::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::rows::kind::FileKind;
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::backup_origins::BackupOrigin;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::shell_quote::{self, COPY};
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::protocol::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 
 /// Explains that a legacy node's state machine or Raft log is `missing`, while the other file exists.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -94,7 +94,7 @@ pub(super) fn bootstrap_warning(dir: &DataDir, host: &HostEvidence) -> String {
 
 /// Why the service `unit`, which has `config` and no cluster yet, would not bootstrap a cluster. `None`
 /// if it would bootstrap one.
-pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<String> {
+pub fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<String> {
     let dir = DataDir::new(&config.settings.node.data_dir);
     if is_legacy_node(dir.path()) || durable::exists(&dir.start_empty()) {
         return None;

@@ -2,7 +2,7 @@
 //!
 //! This module does not decide whether a node starts. It does look at the directory, so that the commands
 //! that it suggests fit the files that are there. The advice on recovering corrupt or missing data is
-//! worded by [`advice`](crate::protocol::advice).
+//! worded by [`advice`](aspen_base::protocol::advice).
 //!
 //! - `files` explains the refusals of the decision table.
 //! - `missing_state` explains a missing state machine.
@@ -15,12 +15,12 @@
 //! - `report` words the steps, the warnings, and what a dry run could not check.
 
 mod between_clusters;
-pub(crate) mod commands;
-pub(crate) mod corruption;
+pub mod commands;
+pub mod corruption;
 mod files;
 pub(crate) mod log_mismatch;
-pub(crate) mod missing_state;
-pub(crate) mod report;
+pub mod missing_state;
+pub mod report;
 mod restored;
 pub(crate) mod settings;
 
@@ -30,14 +30,14 @@ use super::decide::table::StartRefusal;
 use super::raft_log::stored_log::StoredLog;
 use super::request::ConfiguredNode;
 use super::start_problem::{LogMismatch, StartProblem};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
-use crate::os::exit::Exit;
-use crate::protocol::advice::Members;
 use crate::redb::header::Header;
 use crate::rows::read_error::SourceError;
-use crate::telemetry::events;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::DataDir;
+use aspen_base::os::exit::Exit;
+use aspen_base::protocol::advice::Members;
+use aspen_base::telemetry::events;
 
 /// The first words of the message for a state machine that is missing, or does not fit its Raft log.
 pub(crate) const CORRUPTION: &str = "State machine corruption detected";
@@ -51,17 +51,17 @@ const MAX_LISTED: usize = 12;
 /// A problem in the form in which it is reported: the message, the exit code and the journal's fields.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-pub(crate) struct ExplainedError {
-    pub(crate) text: String,
-    pub(crate) exit: Exit,
+pub struct ExplainedError {
+    pub text: String,
+    pub exit: Exit,
     /// The journal's `MESSAGE_ID`.
-    pub(crate) event: &'static str,
+    pub event: &'static str,
     /// The file that the operator has to inspect, if there is one.
-    pub(crate) path: Option<PathBuf>,
+    pub path: Option<PathBuf>,
 }
 
 /// Explains why `node` does not start in `dir`.
-pub(crate) fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode) -> ExplainedError {
+pub fn explain(error: StartProblem, dir: &DataDir, node: &ConfiguredNode) -> ExplainedError {
     let exit = error.exit();
     let event = event_of(&error);
     let text = match error {
@@ -216,7 +216,7 @@ fn event_of(error: &StartProblem) -> &'static str {
 }
 
 /// The journal's `MESSAGE_ID` for `error`.
-pub(crate) fn event_of_failure(error: &MigrationError) -> &'static str {
+pub fn event_of_failure(error: &MigrationError) -> &'static str {
     match (error, error.source_error()) {
         (MigrationError::Refused(_), _) => events::START_REFUSED,
         (MigrationError::RaftLog(_), _) => events::SOURCE_DAMAGED,
@@ -228,7 +228,7 @@ pub(crate) fn event_of_failure(error: &MigrationError) -> &'static str {
 }
 
 /// Formats `paths` as a list for a message, shortened to [`MAX_LISTED`].
-pub(crate) fn listed(paths: &[PathBuf]) -> String {
+pub fn listed(paths: &[PathBuf]) -> String {
     let shown = paths.iter().take(MAX_LISTED);
     let shown: Vec<_> = shown.map(|path| path.display().to_string()).collect();
     match paths.len() {
@@ -239,7 +239,7 @@ pub(crate) fn listed(paths: &[PathBuf]) -> String {
 }
 
 /// Formats node IDs as a list for a message.
-pub(crate) fn ids<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+pub fn ids<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
     let ids: Vec<_> = ids.into_iter().map(u64::to_string).collect();
     ids.join(", ")
 }

@@ -3,22 +3,18 @@
 use std::path::Path;
 
 use super::{WAYS_TO_A_CLUSTER, corruption, ids, listed, missing_state};
-use crate::config::LoadedConfig;
-use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote;
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::plan::{InitialState, StartPlan, StartStep, StartWarning, Unchecked};
 use crate::migration::detect::standalone::SourceOverrides;
 use crate::redb::check::CommitChoice;
 use crate::rows::kind::FileKind;
+use aspen_base::config::LoadedConfig;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::shell_quote;
 
 /// One line for each step that an operator would notice. `config_file` is the file in which a migration
 /// would be recorded.
-pub(crate) fn steps(
-    plan: &StartPlan,
-    config: &LoadedConfig,
-    config_file: Option<&Path>,
-) -> Vec<String> {
+pub fn steps(plan: &StartPlan, config: &LoadedConfig, config_file: Option<&Path>) -> Vec<String> {
     let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
     let record_migration = |file: &Path| format!("record the migration in {}", file.display());
     // Holds the line for a checked Raft log until the step that takes the log over.
@@ -108,7 +104,7 @@ fn count(keys: usize) -> String {
     }
 }
 
-pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
+pub fn warning(warning: &StartWarning, dir: &DataDir) -> String {
     match warning {
         StartWarning::TornCommit(path) => torn_commit(path),
         StartWarning::WritesLost(invalid_state) => invalid_state.cause(),
@@ -156,7 +152,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
 }
 
 /// The warnings of a tool that reads the state machine `path` with `overrides`.
-pub(crate) fn of_overrides(path: &Path, overrides: &SourceOverrides) -> Vec<String> {
+pub fn of_overrides(path: &Path, overrides: &SourceOverrides) -> Vec<String> {
     let mut warnings = Vec::new();
     if overrides.commit == CommitChoice::BeforeTorn {
         warnings.push(format!(
@@ -194,7 +190,7 @@ fn torn_commit(path: &Path) -> String {
     )
 }
 
-pub(crate) fn unchecked(what: &Unchecked) -> &'static str {
+pub fn unchecked(what: &Unchecked) -> &'static str {
     match what {
         Unchecked::HotJournal => {
             "the data: SQLite must first roll back the transaction of a killed program"

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
 use crate::migration::detect::facts::prior_data::StateFile;
 use crate::migration::detect::raft_log::stored_log::StoredLog;
-use crate::model::log_records::RECOVERY;
-use crate::protocol::advice::MissingData;
+use aspen_base::fs::durable;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::model::log_records::RECOVERY;
+use aspen_base::protocol::advice::MissingData;
 
 /// The limit for reading `recoveries.jsonl`: enough for thousands of lines.
 const MAX_HISTORY_BYTES: u64 = 1 << 20;

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use super::commands::set_node_aside;
 use super::{WAYS_TO_A_CLUSTER, ids};
-use crate::config::legacy::NamedFile;
-use crate::fs::names::{self, DataDir};
-use crate::fs::{durable, shell_quote};
 use crate::migration::detect::start_problem::PeerAdvice;
-use crate::model::limits::MAX_VOTERS;
+use aspen_base::config::legacy::NamedFile;
+use aspen_base::fs::names::{self, DataDir};
+use aspen_base::fs::{durable, shell_quote};
+use aspen_base::model::limits::MAX_VOTERS;
 
 const SECRET_FILE: &str = "/etc/aspen/cluster.secret";
 

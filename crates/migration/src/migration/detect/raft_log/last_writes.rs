@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 
 use super::log_consistency::LogAndState;
-use crate::model::entry::{Change, Entry, Payload, Request};
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::entry::{Change, Entry, Payload, Request};
+use aspen_base::model::raft_metadata::LogId;
 
 /// How many entries before the last applied one are checked. This adds a few milliseconds to a
 /// start.
@@ -25,7 +25,7 @@ type Differs<'a, E> = &'a dyn Fn(&str, Option<&str>) -> Result<bool, E>;
 /// Searches backwards from the last applied entry, and returns the first entry whose write the state
 /// machine does not hold. `entry` reads the log entry at an index. `accepted` is the index at which an
 /// operator has accepted the rows as they were, so entries up to that index are not checked.
-pub(crate) fn first_differing<E>(
+pub fn first_differing<E>(
     positions: &LogAndState,
     accepted: Option<u64>,
     entry: &dyn Fn(u64) -> Result<Option<Entry>, E>,

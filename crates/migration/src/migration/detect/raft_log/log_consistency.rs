@@ -4,40 +4,40 @@
 //! plan.
 
 use super::stored_log::after;
-use crate::config::values::Backend;
 use crate::migration::detect::start_problem::LogMismatch;
-use crate::model::log_records::NodeIdentity;
-use crate::model::raft_metadata::LogId;
+use aspen_base::config::values::Backend;
+use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::raft_metadata::LogId;
 
 /// The positions and IDs of a Raft log and of a state machine, by which the two are compared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LogAndState {
+pub struct LogAndState {
     /// The last entry that the state machine has applied.
-    pub(crate) applied: Option<LogId>,
+    pub applied: Option<LogId>,
     /// Whether the state machine has applied no entry and holds no key.
-    pub(crate) is_state_empty: bool,
+    pub is_state_empty: bool,
     /// The cluster that the state machine names.
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
     /// The last entry that was purged from the log.
-    pub(crate) purged: Option<LogId>,
+    pub purged: Option<LogId>,
     /// The log's first entry that is not purged, if it is known.
-    pub(crate) first: Option<LogId>,
+    pub first: Option<LogId>,
     /// The log's last entry, or else `purged`.
-    pub(crate) last: Option<LogId>,
+    pub last: Option<LogId>,
     /// The log's entry at the last applied index, if it has one.
-    pub(crate) at_applied: Option<LogId>,
+    pub at_applied: Option<LogId>,
     /// The last entry of the snapshot that was installed last, or was about to be installed.
-    pub(crate) installing: Option<LogId>,
+    pub installing: Option<LogId>,
     /// The identity that the log records.
-    pub(crate) identity: Option<NodeIdentity>,
+    pub identity: Option<NodeIdentity>,
     /// An applied entry whose write the state machine does not hold: see
     /// [`first_differing`](super::last_writes::first_differing).
-    pub(crate) differing_entry: Option<LogId>,
+    pub differing_entry: Option<LogId>,
 }
 
 impl LogAndState {
     /// Compares positions, last writes and clusters. `backend` stores the state machine.
-    pub(crate) fn mismatch(&self, backend: Backend) -> Option<LogMismatch> {
+    pub fn mismatch(&self, backend: Backend) -> Option<LogMismatch> {
         let expected = after(self.purged);
         if let Some(first) = self.first.filter(|first| first.index > expected) {
             let first = first.index;

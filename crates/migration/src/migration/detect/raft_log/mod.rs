@@ -7,7 +7,7 @@
 //! - `last_writes` checks that the state machine holds what the last applied entries wrote.
 //! - `stale_ttls` finds the TTLs that a run of the legacy release has made invalid.
 
-pub(crate) mod last_writes;
-pub(crate) mod log_consistency;
+pub mod last_writes;
+pub mod log_consistency;
 pub(super) mod stale_ttls;
-pub(crate) mod stored_log;
+pub mod stored_log;

@@ -13,9 +13,9 @@ use super::last_writes;
 use super::stored_log::{StoredLog, after};
 use crate::datafile::reader::Source;
 use crate::migration::MigrationError;
-use crate::model::checksum::{CHECKSUM, RowChecksum};
-use crate::model::entry::Payload;
 use crate::rows::metadata::Metadata;
+use aspen_base::model::checksum::{CHECKSUM, RowChecksum};
+use aspen_base::model::entry::Payload;
 
 /// The keys in `state` that the legacy program may have written after their TTL was set. `log` is the
 /// legacy program's Raft log.

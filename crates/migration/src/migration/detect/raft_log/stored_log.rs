@@ -16,48 +16,48 @@ use std::path::Path;
 use crate::datafile::reader::Source;
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
-use crate::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
-use crate::model::later_legacy;
-use crate::model::log_records::COMMITTED_MEMBERSHIP;
-use crate::model::raft_metadata::{self, LogId, Membership, RecordError, StoredMembership};
 use crate::redb::check::CommitChoice;
 use crate::redb::read::EntryScan;
 use crate::redb::tables::FileRole;
 use crate::rows::metadata::Metadata;
 use crate::rows::read_error::SourceError;
 use crate::rows::sink::StopScan;
+use aspen_base::model::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
+use aspen_base::model::later_legacy;
+use aspen_base::model::log_records::COMMITTED_MEMBERSHIP;
+use aspen_base::model::raft_metadata::{self, LogId, Membership, RecordError, StoredMembership};
 
 /// Up to this length, verifying a log's file adds no noticeable time to a start.
 const SHORT_LOG_BYTES: u64 = 32 << 20;
 
 /// A log that is open for reading, and not locked.
-pub(crate) struct StoredLog {
+pub struct StoredLog {
     source: Source,
     /// The records of the log's metadata table, by name.
-    pub(crate) records: BTreeMap<String, Vec<u8>>,
-    pub(crate) vote: Option<Vote>,
-    pub(crate) purged: Option<LogId>,
+    pub records: BTreeMap<String, Vec<u8>>,
+    pub vote: Option<Vote>,
+    pub purged: Option<LogId>,
     /// The first entry that is not purged.
     pub(crate) first: Option<LogId>,
     /// The last entry, or else `purged`.
-    pub(crate) last: Option<LogId>,
+    pub last: Option<LogId>,
 }
 
 /// Why Raft cannot run on a log and its state machine as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InvalidLogState {
+pub struct InvalidLogState {
     /// The last entry that the state machine has applied. A repaired log begins after this entry.
     pub(crate) applied: LogId,
     /// The position of the snapshot to which the legacy node returned, if that is the cause.
     pub(crate) shifted: Option<LogId>,
     /// The node's ID if it is the cluster's only member; otherwise `None`. Only the log of a single node
     /// can be put in order: on a member, the raised terms would let the node pass for up to date.
-    pub(crate) alone: Option<u64>,
+    pub alone: Option<u64>,
 }
 
 impl StoredLog {
     /// Reads the metadata of the log `path`, and its first and last entry.
-    pub(crate) fn peek(path: &Path) -> Result<Self, MigrationError> {
+    pub fn peek(path: &Path) -> Result<Self, MigrationError> {
         let source = Source::peek(path, FileRole::RaftLog)?;
         let records = read_records(&source)?;
         let purged = records.get(LAST_PURGED);
@@ -79,11 +79,11 @@ impl StoredLog {
         Ok(log)
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         self.source.path()
     }
 
-    pub(crate) fn is_legacy(&self) -> bool {
+    pub fn is_legacy(&self) -> bool {
         self.source.identity().is_legacy()
     }
 
@@ -106,7 +106,7 @@ impl StoredLog {
 
     /// The mark that identifies the log's write-ahead log, which may hold further entries. `None` after a
     /// clean close.
-    pub(crate) fn wal_mark(&self) -> Option<&[u8]> {
+    pub fn wal_mark(&self) -> Option<&[u8]> {
         self.records.get(WAL_MARK).map(Vec::as_slice)
     }
 
@@ -125,7 +125,7 @@ impl StoredLog {
     }
 
     /// The entry at `index`, unless it is purged or was never written.
-    pub(crate) fn entry(&self, index: u64) -> Result<Option<Entry>, MigrationError> {
+    pub fn entry(&self, index: u64) -> Result<Option<Entry>, MigrationError> {
         let found = self.next(EntryScan::From(index.max(after(self.purged))))?;
         Ok(found.filter(|entry| entry.log_id.index == index))
     }
@@ -148,13 +148,13 @@ impl StoredLog {
         Ok(found)
     }
 
-    pub(crate) fn committed_members(&self) -> Option<StoredMembership> {
+    pub fn committed_members(&self) -> Option<StoredMembership> {
         raft_metadata::membership(self.records.get(COMMITTED_MEMBERSHIP)?).ok()
     }
 
     /// The latest membership, committed or not, that the log knows without the state machine. Reads all
     /// entries.
-    pub(crate) fn latest_members(&self) -> Result<Option<Membership>, MigrationError> {
+    pub fn latest_members(&self) -> Result<Option<Membership>, MigrationError> {
         let mut latest = self.committed_members().map(|stored| stored.membership);
         self.for_each_entry(after(self.purged), |entry| {
             if let Payload::Membership(members) = entry.payload {
@@ -165,7 +165,7 @@ impl StoredLog {
     }
 
     /// Hands the entries from the index `first` on to `visit`.
-    pub(crate) fn for_each_entry(
+    pub fn for_each_entry(
         &self,
         first: u64,
         mut visit: impl FnMut(Entry),
@@ -240,7 +240,7 @@ impl InvalidLogState {
 }
 
 /// The index that follows `id`.
-pub(crate) fn after(id: Option<LogId>) -> u64 {
+pub fn after(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index.saturating_add(1))
 }
 

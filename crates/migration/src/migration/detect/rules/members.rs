@@ -9,13 +9,13 @@ use std::path::Path;
 
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::{NodeFiles, StartProblem};
-use crate::model::limits::MAX_VOTERS;
-use crate::model::log_records::NodeIdentity;
-use crate::model::raft_metadata::Membership;
+use aspen_base::model::limits::MAX_VOTERS;
+use aspen_base::model::log_records::NodeIdentity;
+use aspen_base::model::raft_metadata::Membership;
 
 /// Checks the initial members of the cluster that `node` is to bootstrap. If none are configured, the
 /// node bootstraps a cluster of its own.
-pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
+pub fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
     if node.members.len() > MAX_VOTERS {
         return Err(StartProblem::TooManyInitial);
     }
@@ -27,7 +27,7 @@ pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartProblem> {
 
 /// Refuses data that does not belong to node `id`. The identity that is `recorded` in the log decides. If
 /// there is none, `id` must be in `membership`, unless that is empty.
-pub(crate) fn check_owner(
+pub fn check_owner(
     recorded: Option<&NodeIdentity>,
     membership: &Membership,
     id: u64,
@@ -51,7 +51,7 @@ pub(crate) fn check_owner(
 /// Why a state machine without its log cannot take part in a cluster: the log held the votes that
 /// this node gave and the entries that it acknowledged. `None` if the node is alone, both in
 /// `membership` and in its settings.
-pub(crate) fn without_log(
+pub fn without_log(
     membership: &Membership,
     node: &ConfiguredNode,
     files: &NodeFiles,

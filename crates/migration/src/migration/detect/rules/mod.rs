@@ -9,7 +9,7 @@
 //! - `node_checks` compares the settings with the data, with the help of `members` and `peer_addresses`.
 //! - `recorded_cluster` compares the data with the node's record of its cluster.
 
-pub(crate) mod members;
+pub mod members;
 mod node_checks;
 mod peer_addresses;
 mod recorded_cluster;

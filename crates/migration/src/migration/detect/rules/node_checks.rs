@@ -20,8 +20,6 @@
 
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
-use crate::config::LoadedConfig;
-use crate::config::values::Backend;
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::facts::contents::FileContents;
 use crate::migration::detect::facts::data_files::DataFiles;
@@ -29,6 +27,8 @@ use crate::migration::detect::facts::{DirectoryFacts, MissingStateFacts};
 use crate::migration::detect::plan::{InitialState, StartPlan, StartWarning};
 use crate::migration::detect::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::migration::detect::start_problem::{NodeFiles, StartProblem};
+use aspen_base::config::LoadedConfig;
+use aspen_base::config::values::Backend;
 
 /// The ID with which a single node usually runs.
 const FIRST_ID: u64 = 1;

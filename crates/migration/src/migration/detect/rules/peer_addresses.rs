@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::config::LoadedConfig;
-use crate::input::address;
 use crate::migration::detect::start_problem::{PeerAdvice, SuggestedAddresses};
-use crate::model::raft_metadata::Membership;
+use aspen_base::config::LoadedConfig;
+use aspen_base::input::address;
+use aspen_base::model::raft_metadata::Membership;
 
 /// The suggested ports. Members that share a host add their ID minus one. A node's ports then depend only
 /// on its ID, and are the same in the list of a member that has missed a membership change.

@@ -17,12 +17,12 @@
 //! has left. So those commands need not update the record, which they could not find for every unit or
 //! container.
 
-use crate::config::cluster_record::ClusterRecord;
 use crate::migration::detect::facts::DirectoryFacts;
 use crate::migration::detect::facts::contents::FileContents;
 use crate::migration::detect::request::ConfiguredNode;
 use crate::migration::detect::start_problem::{ForeignData, StartProblem};
-use crate::model::entry::Vote;
+use aspen_base::config::cluster_record::ClusterRecord;
+use aspen_base::model::entry::Vote;
 
 /// Fails if the node has come further than this copy of its data, which lacks writes or votes.
 pub(super) fn require_newest_copy(

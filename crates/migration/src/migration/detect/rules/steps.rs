@@ -1,8 +1,6 @@
 //! Lists the steps of a start. The documentation of `migration` explains their order. Nothing here
 //! touches a file.
 
-use crate::config::values::MigrationMode;
-use crate::fs::names::{self, DataDir};
 use crate::migration::detect::decide::table::Decision;
 use crate::migration::detect::facts::DirectoryFacts;
 use crate::migration::detect::facts::contents::FileContents;
@@ -12,6 +10,8 @@ use crate::migration::detect::request::StartRequest;
 use crate::redb::check::CommitChoice;
 use crate::redb::tables::FileRole;
 use crate::rows::kind::FileKind;
+use aspen_base::config::values::MigrationMode;
+use aspen_base::fs::names::{self, DataDir};
 
 /// All steps of the start, in order. `contents` is `None` if the files cannot be read.
 pub(super) fn list(

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::fs::durable::{PositionedFile, WriteBehind};
-use crate::os::system_resources::memory;
-use crate::os::throttle;
 use crate::rows::write_error::TargetError;
 use crate::sqlite::pages::{PAGE_COUNT_AT, PageNumber};
 use crate::sqlite::vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES, RESERVED_BYTES};
+use aspen_base::fs::durable::{PositionedFile, WriteBehind};
+use aspen_base::os::system_resources::memory;
+use aspen_base::os::throttle;
 
 /// The part of a page before its checksum.
 pub(super) const USABLE_BYTES: usize = PAGE_BYTES - RESERVED_BYTES;

@@ -12,7 +12,6 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 
 use super::*;
-use crate::fs::durable;
 use crate::rows::control::CopyControl;
 use crate::rows::expected::Expected;
 use crate::rows::metadata::Metadata;
@@ -20,6 +19,7 @@ use crate::rows::stream::{ReadSummary, RowSender, stream_rows};
 use crate::sqlite::build::{Purpose, build, create_tables};
 use crate::sqlite::pages::PAGE_COUNT_AT;
 use crate::sqlite::vfs::page_checksum::{self, LOCK_PAGE, PAGE_BYTES};
+use aspen_base::fs::durable;
 
 type Rows = BTreeMap<String, String>;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
 use super::*;
-use crate::net::certificate::EXPIRY_WARNING_TIME;
-use crate::os::exit::Exit;
+use aspen_base::net::certificate::EXPIRY_WARNING_TIME;
+use aspen_base::os::exit::Exit;
 
 /// A directory with a certificate for localhost and its key.
 struct Files(tempfile::TempDir);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Timeouts;
-use crate::os::client_socket::ClientSocket;
+use aspen_base::os::client_socket::ClientSocket;
 
 /// A poll ends with the write that brings it to this size, which takes a fraction of a millisecond
 /// to encode and to encrypt.

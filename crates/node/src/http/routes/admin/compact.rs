@@ -8,7 +8,7 @@ use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::CompactErrors;
-use crate::protocol::api::responses::Compacted;
+use aspen_base::protocol::api::responses::Compacted;
 
 /// Rewrites this node's state machine with its live data only, while the node serves. This needs
 /// free space for a copy of that data. The answer comes when it is done; `/status` shows the

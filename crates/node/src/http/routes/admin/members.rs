@@ -9,8 +9,8 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
-use crate::protocol::api::{requests, responses};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
+use aspen_base::protocol::api::{requests, responses};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
 async fn members_response(app: &AppState, node: Node, mut members: Members) -> Response {

@@ -10,7 +10,7 @@ use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::{CommonErrors, StorageErrors};
-use crate::protocol::api::responses::MigrationCheck;
+use aspen_base::protocol::api::responses::MigrationCheck;
 
 /// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
 /// writes nothing, and reports all problems. If the backend is not redb, there is nothing to

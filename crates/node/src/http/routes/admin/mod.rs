@@ -16,8 +16,8 @@ use super::openapi::{CheckpointErrors, CommonErrors, DigestErrors, StorageErrors
 use crate::http::AppState;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::{build_response, input};
-use crate::protocol::api::responses::{Digest, NODE_ID_HEADER, Position};
 use crate::store::Checkpoint;
+use aspen_base::protocol::api::responses::{Digest, NODE_ID_HEADER, Position};
 
 /// The node stops.
 #[derive(Serialize, ToSchema)]

@@ -8,7 +8,7 @@ use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
 use crate::http::routes::openapi::ScrubErrors;
-use crate::protocol::api::corruption::Scrubbed;
+use aspen_base::protocol::api::corruption::Scrubbed;
 
 /// Reads this node's whole state machine while the node serves, and checks its structure and its
 /// checksum. Then checks what a repair would need: the Raft log, and a backup in the data directory.

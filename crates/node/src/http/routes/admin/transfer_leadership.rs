@@ -9,8 +9,8 @@ use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::TransferErrors;
-use crate::protocol::api::requests;
-use crate::protocol::api::responses::Leader;
+use aspen_base::protocol::api::requests;
+use aspen_base::protocol::api::responses::Leader;
 
 /// Transfers leadership to another node, and answers when that node is the leader. Writes wait
 /// during the transfer; none is lost.

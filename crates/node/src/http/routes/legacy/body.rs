@@ -10,7 +10,7 @@ use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
 use crate::http::messages::limits::ReceivedBody;
 use crate::http::routes::kv::offload;
-use crate::protocol::api::requests;
+use aspen_base::protocol::api::requests;
 
 /// Receives and parses a body. The caller keeps its share of the memory budget until it is done.
 pub(super) async fn receive<T: DeserializeOwned + Send + 'static>(

@@ -17,10 +17,10 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::routes::kv;
 use crate::http::routes::openapi::{IdempotencyKeyHeader, ReadByBodyErrors, SetPairsErrors};
-use crate::model::entry::Plain;
-use crate::model::limits::{self, InvalidWrite};
-use crate::protocol::api::requests::CappedList;
 use crate::raft::Consistency;
+use aspen_base::model::entry::Plain;
+use aspen_base::model::limits::{self, InvalidWrite};
+use aspen_base::protocol::api::requests::CappedList;
 
 #[derive(Deserialize, ToSchema)]
 struct LegacyRead {

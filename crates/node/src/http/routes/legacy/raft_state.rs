@@ -12,7 +12,7 @@ use super::error::{InLegacyForm, LegacyError};
 use crate::http::AppState;
 use crate::http::messages::build_response;
 use crate::http::routes::openapi::CommonErrors;
-use crate::model::raft_metadata::LogId;
+use aspen_base::model::raft_metadata::LogId;
 
 /// The position of an entry in the Raft log.
 #[derive(Serialize, ToSchema)]

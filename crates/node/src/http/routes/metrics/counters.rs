@@ -8,7 +8,7 @@ use prometheus_client::registry::{Registry, Unit};
 use crate::http::access::refusals;
 use crate::http::messages::error::Code;
 use crate::http::request_metrics::histogram::HistogramMetric;
-use crate::telemetry::counters::{self, Count, DurationHistogram};
+use aspen_base::telemetry::counters::{self, Count, DurationHistogram};
 
 pub(super) fn registry() -> Registry {
     let mut registry = Registry::default();

@@ -12,10 +12,10 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::http::routes::watcher_slots;
 use crate::http::{AppState, NodePhase};
-use crate::migration::history::Record;
-use crate::protocol::api::corruption::Integrity;
 use crate::raft::RaftStatus;
-use crate::telemetry::counters;
+use aspen_base::protocol::api::corruption::Integrity;
+use aspen_base::telemetry::counters;
+use aspen_migration::migration::history::Record;
 
 /// The values of the label `phase`.
 const PHASES: [&str; 4] = ["starting", "migrating", "serving", "stopping"];

@@ -26,8 +26,8 @@ use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
 use crate::http::messages::preconditions::EntityTag;
 use crate::http::routes::kv::{mark_if_replayed, read, submit};
-use crate::model::entry::{Outcome, Plain};
 use crate::raft::{AppliedWrite, Consistency, Node};
+use aspen_base::model::entry::{Outcome, Plain};
 
 /// A lock has about 200 bytes. This limit lets the event loop parse it.
 const MAX_LOCK_BYTES: usize = 16 << 10;

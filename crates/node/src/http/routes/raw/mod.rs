@@ -25,8 +25,8 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::{self, RawPut};
 use crate::http::messages::limits::ReceivedBody;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
-use crate::model::entry::{Outcome, UnmetCondition};
 use crate::raft::{Consistency, KeyAt};
+use aspen_base::model::entry::{Outcome, UnmetCondition};
 
 /// The value of a key, byte for byte.
 #[utoipa::path(get, path = "/api/raw/{*key}", operation_id = "get_raw", tag = "raw",

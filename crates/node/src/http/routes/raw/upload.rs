@@ -28,8 +28,8 @@ use crate::http::access::authorization::Caller;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
 use crate::http::routes::kv::{mark_if_replayed, offload, read, submit};
-use crate::model::entry::{Outcome, Plain};
 use crate::raft::{AppliedWrite, Consistency, Node};
+use aspen_base::model::entry::{Outcome, Plain};
 
 /// `write` has no conditions.
 pub(super) async fn handle(

@@ -28,9 +28,9 @@ use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
 use crate::http::routes::kv::{read, submit};
-use crate::model::entry::{Idempotent, Outcome, Plain, Request, Transaction};
-use crate::model::limits;
 use crate::raft::{AppliedWrite, Consistency, Node};
+use aspen_base::model::entry::{Idempotent, Outcome, Plain, Request, Transaction};
+use aspen_base::model::limits;
 
 /// How long a write makes new attempts while others come first: less than the timeouts of proxies.
 const CONTENTION_TIME: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 //!
 //! 1. The node checks that no other member has rows that it considers intact, or is about to get such rows.
 //! 2. A scrub computes a new row checksum, and marks the state machine with its last applied index
-//!    ([`ACCEPTED_AT`](crate::model::raft_metadata::ACCEPTED_AT)).
+//!    ([`ACCEPTED_AT`](aspen_base::model::raft_metadata::ACCEPTED_AT)).
 //! 3. The other members, which are corrupt, repair themselves from this node, and so get the mark.
 //! 4. Each member that has the mark purges its log up to the marked index. A member that joins later then
 //!    gets a snapshot instead of those entries, because replaying them would bring the old rows back.
@@ -18,12 +18,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::members::other_members;
-use crate::model::log_records::{ACCEPTED, stored_index};
-use crate::os::blocking_pool::blocking;
 use crate::raft::context::Context;
 use crate::raft::snapshot::fetch::{self, FetchError};
 use crate::raft::snapshot::outgoing::SnapshotFiles;
 use crate::raft::storage::log_compaction::{self, PURGE_TIMEOUT};
+use aspen_base::model::log_records::{ACCEPTED, stored_index};
+use aspen_base::os::blocking_pool::blocking;
 
 /// How long the operator's request waits for steps 3 and 4. They go on afterwards.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,8 +15,6 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::members::other_members;
-use crate::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
-use crate::protocol::peer::{decode, encode};
 use crate::raft::context::Context;
 use crate::raft::network::grpc;
 use crate::raft::requests::Consistency;
@@ -24,6 +22,8 @@ use crate::raft::router::Router;
 use crate::raft::snapshot::incoming::{internal_error, next_message};
 use crate::raft::timing::{CONNECT_TIME, LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::store::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
+use aspen_base::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
+use aspen_base::protocol::peer::{decode, encode};
 
 /// After this time without a response, the next member is asked too, because the first may be down.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);

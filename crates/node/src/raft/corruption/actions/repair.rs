@@ -30,15 +30,15 @@ use tokio::time::{Instant, sleep};
 
 use super::accept;
 use super::members::{OtherMember, other_members};
-use crate::model::raft_metadata::LogId;
-use crate::os::blocking_pool::{OPERATORS, blocking};
-use crate::protocol::api::corruption::Repair;
 use crate::raft::context::Context;
 use crate::raft::snapshot::fetch::{self, FetchError};
 use crate::raft::snapshot::outgoing::SnapshotFiles;
 use crate::raft::storage::state_machine::LastGiven;
 use crate::store::{self, Replayer, StorageError, disk_reserve};
-use crate::telemetry::Chain;
+use aspen_base::model::raft_metadata::LogId;
+use aspen_base::os::blocking_pool::{OPERATORS, blocking};
+use aspen_base::protocol::api::corruption::Repair;
+use aspen_base::telemetry::Chain;
 
 /// A node that has fetched this many copies within [`COPIES_PERIOD`] gives up, because the fault must be in
 /// its own hardware.

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::os::blocking_pool::OPERATORS;
-use crate::protocol::api::corruption::Repair;
 use crate::raft::corruption::periodic_comparison::FIRST_DELAY;
 use crate::raft::error::report_storage_failure;
 use crate::raft::storage::digest_at_index::Digests;
-use crate::telemetry::storage_failure::Operation;
+use aspen_base::os::blocking_pool::OPERATORS;
+use aspen_base::protocol::api::corruption::Repair;
+use aspen_base::telemetry::storage_failure::Operation;
 
 /// How often the node checks whether a scrub is due. A scrub can become due at any time: a snapshot from an
 /// older release, for example, has no row checksum.

@@ -5,8 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::member_settings::{ApiProtection, MemberSettings, TokenFingerprints};
 use crate::raft::network::handshake::sanitize;
+use aspen_base::protocol::member_settings::{ApiProtection, MemberSettings, TokenFingerprints};
 
 /// How many settings a text names. A member may lack thousands of clients.
 const MAX_NAMES: usize = 5;
@@ -168,7 +168,7 @@ impl UnreachedAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::member_settings::{RoleSummary, roles_with_other_tokens};
+    use aspen_base::protocol::member_settings::{RoleSummary, roles_with_other_tokens};
 
     /// The texts for three protected members, of which `change` alters the last.
     fn texts(change: impl Fn(&mut ApiProtection)) -> Vec<String> {

@@ -10,11 +10,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::{Code, Status};
 
 use super::*;
-use crate::config::values::{Protection, Secret};
 use crate::raft::network::Peers;
 use crate::raft::network::transport::tcp::{Listener, Transport};
 use crate::raft::server::accept_handshake::respond;
-use crate::telemetry::Chain;
+use aspen_base::config::values::{Protection, Secret};
+use aspen_base::telemetry::Chain;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 

@@ -11,8 +11,8 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::config::values::Secret;
-use crate::net::certificate::OwnCertificate;
+use aspen_base::config::values::Secret;
+use aspen_base::net::certificate::OwnCertificate;
 
 /// The purpose of the key that is derived from the secret (RFC 5869, `info`).
 const AUTHORITY_OF_SECRET: &[u8] = b"aspen: authority for the certificates of nodes";

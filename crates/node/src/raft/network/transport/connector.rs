@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::tcp::{Connection, Listener, Tcp, Transport, resolve};
 use super::tls::{PeerCertificates, PeerTls, Secured};
-use crate::config::values::Protection;
-use crate::net::certificate::TlsError;
 use crate::raft::start_error::StartError;
+use aspen_base::config::values::Protection;
+use aspen_base::net::certificate::TlsError;
 
 /// This node's end of its connections.
 pub(crate) struct Connector {

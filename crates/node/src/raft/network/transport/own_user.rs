@@ -16,9 +16,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
 use super::tcp::{Connection, Listener, Tcp, Transport, configure};
-use crate::net::local_peer::{LocalPeer, LocalUser};
-use crate::telemetry::events;
-use crate::telemetry::rate_limit::RateLimit;
+use aspen_base::net::local_peer::{LocalPeer, LocalUser};
+use aspen_base::telemetry::events;
+use aspen_base::telemetry::rate_limit::RateLimit;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::happy_eyeballs::connect_to_any;
-use crate::os::blocking_pool::NAMES;
 use crate::raft::timing::LOOK_UP_TIME;
-use crate::telemetry::events;
+use aspen_base::os::blocking_pool::NAMES;
+use aspen_base::telemetry::events;
 
 /// A connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}

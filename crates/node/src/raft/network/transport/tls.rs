@@ -33,9 +33,9 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
 use super::tcp::Connection;
-use crate::config::values::{PeerFiles, Protection, Secret};
-use crate::net::certificate::{self, OwnCertificate, SettingNames, TlsError};
-use crate::telemetry::counters;
+use aspen_base::config::values::{PeerFiles, Protection, Secret};
+use aspen_base::net::certificate::{self, OwnCertificate, SettingNames, TlsError};
+use aspen_base::telemetry::counters;
 
 /// The configuration keys of this node's own certificate, for errors.
 const NAMES: SettingNames = SettingNames {
@@ -53,7 +53,7 @@ pub(crate) fn name_of(id: u64) -> String {
 }
 
 /// The TLS configuration for both directions; it can be replaced while connections are served.
-pub(crate) struct PeerTls {
+pub struct PeerTls {
     id: u64,
     /// Whether the certificates are derived from the secret, and not read from files.
     by_secret: bool,
@@ -94,7 +94,7 @@ impl PeerCertificates {
 
 impl PeerTls {
     /// Reads the files, if there are any. Returns warnings about them, one sentence each.
-    pub(crate) fn load(id: u64, protection: &Protection) -> Result<(Self, Vec<String>), TlsError> {
+    pub fn load(id: u64, protection: &Protection) -> Result<(Self, Vec<String>), TlsError> {
         let (current, warnings) = read(id, protection)?;
         let current = watch::Sender::new(Arc::new(current));
         let by_secret = matches!(protection, Protection::Secret { .. });
@@ -136,7 +136,7 @@ impl PeerTls {
     }
 
     /// Like [`Self::connect`], without an event loop. The first write does the handshake.
-    pub(crate) fn connect_blocking(
+    pub fn connect_blocking(
         &self,
         socket: TcpStream,
         id: u64,
@@ -148,7 +148,7 @@ impl PeerTls {
     }
 
     /// Like [`Self::accept`], without an event loop. The first read does the handshake.
-    pub(crate) fn accept_blocking(
+    pub fn accept_blocking(
         &self,
         socket: TcpStream,
     ) -> io::Result<StreamOwned<ServerConnection, TcpStream>> {
@@ -159,7 +159,7 @@ impl PeerTls {
 
     /// Explains a failed TLS handshake to the operator; "it" in the text is the peer. `None` if
     /// `error` is not a TLS error.
-    pub(crate) fn explain(&self, error: &io::Error) -> Option<&'static str> {
+    pub fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
             (rustls::Error::InvalidCertificate(reason), by_secret) => match (reason, by_secret) {

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use super::{HISTORY_BYTES, RecentChanges, WatchHistory};
-use crate::model::entry::Payload;
-use crate::os::blocking_pool::blocking;
-use crate::os::panics::assert_invariant;
 use crate::raft::watch::changes;
 use crate::raft::watch::effect_log::{EffectLog, full_effect};
-use crate::raft_log::{Log, LogError};
+use aspen_base::model::entry::Payload;
+use aspen_base::os::blocking_pool::blocking;
+use aspen_base::os::panics::assert_invariant;
+use aspen_migration::raft_log::{Log, LogError};
 
 /// Key of the [`EffectLog`] in the log's metadata table: JSON.
 const EFFECTS: &str = "effects";

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::store::sqlite::tests::{LARGE_THRESHOLD, entry, fixture};
-use crate::telemetry::tests::text_of;
+use aspen_base::telemetry::testing::text_of;
 
 /// How many warnings follow a checkpoint that left a log of `bytes`.
 fn warnings(report: &mut Report, complete: bool, bytes: u64) -> usize {
@@ -38,7 +38,7 @@ fn a_log_that_a_reader_makes_long_is_warned_of_once_until_it_was_short_again() {
 fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
-    crate::sqlite::build::create_empty(&path).unwrap();
+    aspen_migration::sqlite::build::create_empty(&path).unwrap();
     let (connection, mut report) = (Connection::open(&path).unwrap(), Report::default());
     let mut warnings = || {
         let checked = schema::check(&connection, &path);

@@ -9,13 +9,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rusqlite::Connection;
 
-use crate::datafile::reader::Source;
-use crate::datafile::reader::salvage::salvage;
-use crate::model::entry::{Plain, Request, Transaction};
-use crate::rows::salvaged::Salvaged;
-use crate::sqlite::vfs::page_checksum::{LOCK_PAGE, seal};
 use crate::store::tests::faults::PAGE_BYTES;
 use crate::store::tests::{Backend, Fixture, contents, entry, file, once, open, set};
+use aspen_base::model::entry::{Plain, Request, Transaction};
+use aspen_migration::datafile::reader::Source;
+use aspen_migration::datafile::reader::salvage::salvage;
+use aspen_migration::rows::salvaged::Salvaged;
+use aspen_migration::sqlite::vfs::page_checksum::{LOCK_PAGE, seal};
 
 /// The value and the TTL of each key.
 type Rows = BTreeMap<String, (String, Option<u32>)>;
@@ -196,7 +196,10 @@ fn so_is_every_such_row_of_a_file_without_page_checksums() {
     let mut rng = seeded();
     for page_bytes in [PAGE_BYTES, 512, 8192] {
         let (backend, dir) = (Backend::Sqlite, tempfile::tempdir().unwrap());
-        let schema = format!("PRAGMA page_size = {page_bytes}; {}", crate::sqlite::SCHEMA);
+        let schema = format!(
+            "PRAGMA page_size = {page_bytes}; {}",
+            aspen_migration::sqlite::SCHEMA
+        );
         Connection::open(file(backend, dir.path()))
             .unwrap()
             .execute_batch(&schema)
