@@ -36,24 +36,35 @@ jobs:
             target/fuzz/*/findings
             target/fuzz/*/*.log
 
-  soak:
+  release-only:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 180
     # ci.yml gives the reasons for these settings.
-    container:
+    container: &debian
       image: rust:1.100-bookworm
       options: --privileged --cgroupns=host --init
       volumes:
         - /dev:/dev
         - /tmp
     steps:
-      - uses: actions/checkout@v5
+      - &checkout
+        uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-node@v6
+      - &node
+        uses: actions/setup-node@v6
         with:
           node-version: 26
+      - run: .ci/run --release release-only
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container: *debian
+    steps:
+      - *checkout
+      - *node
       - run: .ci/run --install
       - run: tests/previous-release build
       - run: cargo install --locked --debug just@1.48.1

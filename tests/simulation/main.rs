@@ -1,7 +1,7 @@
 //! Deterministic simulation: hours of faults in minutes. A cluster runs in one thread, with a
 //! simulated network, clock and disks for the Raft log. Everything else is real.
 //!
-//! The nodes are [`aspen::raft::Node`], with their backends, their Raft log in redb and their peer
+//! The nodes are [`aspen::internal::raft::Node`], with their backends, their Raft log in redb and their peer
 //! protocol. turmoil's network replaces TCP, and the disk loses unsynced data at a power cut.
 //! Nothing in a run depends on real time or on another thread, so the printed seed repeats a run
 //! exactly:
@@ -108,7 +108,7 @@ fn soak_time() -> Option<Duration> {
 /// The seed that this process runs itself, if it does not start a child for each of several.
 fn only_seed() -> Option<u64> {
     // A single seed injects only some of the faults, so a full run takes it as the first of several.
-    if soak_time().is_some() || std::env::var_os("ASPEN_TEST_ALL_CASES").is_some() {
+    if soak_time().is_some() || common::all_tests_required() {
         return number(CHILD);
     }
     number(CHILD).or(number("ASPEN_TEST_SEED"))
