@@ -136,5 +136,6 @@ pub mod sqlite {
 }
 
 pub mod store {
+    pub use aspen_node::store::eviction::evicts;
     pub use aspen_node::store::{CatchUp, Range, StateDigests, StateMachine, open};
 }

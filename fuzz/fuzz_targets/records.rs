@@ -45,7 +45,7 @@ fuzz_target!(init: seeds::write(stored()), |bytes: &[u8]| {
         assert_eq!(remembered.encode().expect("encodes"), bytes);
         // However corrupt, its numbers do not end the node.
         let next = IdempotencyRecord::after(Some(&remembered), "key", 0, remembered.result.clone());
-        let _ = next.evicts(&remembered);
+        let _ = aspen::internal::store::evicts(&next, &remembered);
     }
     if let Ok(vote) = Vote::decode(bytes) {
         assert_eq!(vote.encode().expect("encodes"), bytes);

@@ -90,6 +90,8 @@ fn a_leader_that_has_a_majority_again_says_so() {
     const LOST: &str = "leads nobody: it has not heard from a majority for";
     const AGAIN: &str = "has a majority again and leads in term";
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    // While a cluster forms, its first leader may still be deposed.
+    put(cluster.address(1), "formed", "yes");
     let down = cluster.others(cluster.leader())[0];
     cluster.kill(down);
     // The restarted node may win the election. Then try again with the roles swapped.

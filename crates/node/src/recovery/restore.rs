@@ -26,7 +26,7 @@ pub enum NotRestorable {
 }
 
 /// Prevents the node from starting until the restore has succeeded or failed: see
-/// [`names::RESTORING`].
+/// `names::RESTORING`.
 pub struct RestoreMarker(PathBuf);
 
 impl Drop for RestoreMarker {

@@ -39,7 +39,7 @@ pub(super) struct Signals {
 impl Signals {
     /// From now on SIGTERM, SIGINT and SIGHUP no longer end the process by themselves.
     ///
-    /// After a signal to stop, a node that is still starting has [`threads::STOP_WITHIN`] to stop.
+    /// After a signal to stop, a node that is still starting has `threads::STOP_WITHIN` to stop.
     /// Then the process ends with exit code 0, whatever the event loop, a library or the disk is
     /// doing: a start may be killed at any moment without losing anything. Nothing is logged then,
     /// because logging may be what hangs.
@@ -66,7 +66,7 @@ impl Signals {
         Ok(Self { received, serving })
     }
 
-    /// Marks the node as serving: from now on [`threads::STOP_WITHIN`] does not limit a stop.
+    /// Marks the node as serving: from now on `threads::STOP_WITHIN` does not limit a stop.
     pub(super) fn mark_serving(&self) {
         self.serving.store(true, Ordering::Relaxed);
     }

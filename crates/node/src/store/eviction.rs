@@ -17,7 +17,7 @@ pub(crate) const MAX_BYTES: u64 = if cfg!(test) {
 };
 
 /// Whether `oldest` must be removed once `newest` is the newest record.
-pub(crate) fn evicts(newest: &IdempotencyRecord, oldest: &IdempotencyRecord) -> bool {
+pub fn evicts(newest: &IdempotencyRecord, oldest: &IdempotencyRecord) -> bool {
     newest.total_count.saturating_sub(oldest.total_count) >= max_records()
         || newest.total_bytes.saturating_sub(oldest.total_bytes) > MAX_BYTES
 }

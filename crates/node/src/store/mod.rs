@@ -37,7 +37,7 @@
 //!   checksum, snapshots, digests and compactions fail.
 
 pub mod disk_reserve;
-pub(crate) mod eviction;
+pub mod eviction;
 
 mod apply;
 mod backend;

@@ -55,7 +55,7 @@ const LEGACY_UNIT_NOTE: &str = "if the node's unit still starts the legacy progr
     To start this release on the converted data instead, run: aspenctl upgrade";
 
 /// Returns a flag that is set by SIGTERM, SIGINT and, except under `nohup`, SIGHUP. The conversion polls
-/// the flag and stops. If it has not stopped within [`threads::STOP_WITHIN`], the process exits anyway.
+/// the flag and stops. If it has not stopped within `threads::STOP_WITHIN`, the process exits anyway.
 /// That is safe, because the source is only read. An unfinished copy has a reserved name, and the next
 /// run replaces it.
 #[must_use]
