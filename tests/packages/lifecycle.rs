@@ -123,6 +123,7 @@ fn reinstalling_restores_the_node_and_purging_keeps_the_data() {
     host.ok("systemctl enable -q --now aspen-backup.timer");
     let before = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
 
+    host.ok("dpkg-reconfigure -f noninteractive aspen 2>&1; systemctl is-active aspen-node");
     host.dpkg("-r aspen");
     assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
     assert_eq!(host.property("aspen-node", "LoadState"), "not-found");
