@@ -6,7 +6,8 @@
 //!
 //! - If the member has had the file's value, the file is out of date. The exception is a name or an address
 //!   that was edited in an export of the member's present value. The history records that edit, so it counts
-//!   only once.
+//!   only once. Nor is it out of date if its history goes beyond all of the member's: the member has then
+//!   missed such an edit.
 //! - If the file has had the member's value, the file is newer, or was edited since.
 //! - Otherwise neither knows the other, and only a member that has seen the whole life of its cluster can
 //!   tell: see [`MemberHistory::is_complete`].
@@ -219,8 +220,13 @@ impl MemberHistory {
         if self.is_new_file(file) {
             return Vec::new();
         }
+        let is_later = file.history.len() > self.fingerprints.len()
+            && file.history.is_superset(&self.fingerprints);
         let mut values = values_of(file);
         values.retain(|&subject, value| {
+            if is_later && !subject.is_credential() {
+                return false;
+            }
             let present = self.in_force.get(&subject);
             let goes_back = present
                 .is_some_and(|present| file.history_head.contains(&fingerprint(subject, present)))

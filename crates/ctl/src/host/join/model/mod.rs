@@ -631,7 +631,8 @@ impl Operator {
 fn whatever_the_operator_does_the_cluster_is_as_asked() {
     let sequences = if common::seed::is_sampled() { 20 } else { 200 };
     let first = (common::seed::seed() % (1 << 32)) * sequences;
-    for seed in first..first + sequences {
+    // In this one, the names change back while a machine is removed.
+    for seed in (first..first + sequences).chain([94_234]) {
         println!("sequence {seed}");
         let mut operator = Operator::with_new_cluster(seed);
         for _ in 0..ACTIONS {
