@@ -14,8 +14,9 @@ use crate::raft::network::grpc;
 use crate::raft::timing::REQUEST_TIME;
 use aspen_base::protocol::peer::encode;
 
-/// Each takes one of the streams of the connection to the leader, which writes and reads need too.
-pub(super) const MAX_FORWARDED: usize = 128;
+/// Each takes one of the streams of the connection to the leader, which allows so many more than writes and
+/// reads need. This is four times as many waiters as a node accepts by default.
+pub(crate) const MAX_FORWARDED: u16 = 4096;
 
 /// The request of [`grpc::TURN`]. The response is the result of [`Router::wait_in_own_queue`].
 #[derive(Serialize, Deserialize)]

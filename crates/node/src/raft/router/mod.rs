@@ -129,7 +129,7 @@ impl Router {
             membership_change: Arc::default(),
             last_confirmed_round: Arc::default(),
             shared_rounds: Arc::new(Semaphore::new(MAX_SHARED_ROUNDS)),
-            forwarded_waiters: Arc::new(Semaphore::new(lock_turn::MAX_FORWARDED)),
+            forwarded_waiters: Arc::new(Semaphore::new(lock_turn::MAX_FORWARDED.into())),
             round_trip: Arc::default(),
         };
         // The batcher's task must end when the last `Router` of the callers is dropped. So

@@ -46,8 +46,8 @@ use aspen_base::telemetry::{Chain, events};
 /// as many broken connections that are not detected yet.
 const MAX_CONNECTIONS: usize = 64;
 
-/// The maximum number of concurrent requests on one connection.
-const MAX_STREAMS: u32 = 256;
+/// The maximum number of concurrent requests on one connection: the waiters for locks, and all others.
+const MAX_STREAMS: u32 = super::router::lock_turn::MAX_FORWARDED as u32 + 256;
 
 /// How long to wait if the system cannot accept another connection.
 const PAUSE: Duration = Duration::from_millis(100);
