@@ -16,6 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NoReturn
 
 from ._clock import Deadline
@@ -245,16 +246,37 @@ class Cluster(ABC):
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
 
+    async def _ask_all(self, seconds: float) -> dict[Endpoint, RawResponse]:
+        """Asks side by side, so that the endpoints that hang cost `seconds` together."""
+        limit = Deadline(seconds)
+        responses: dict[Endpoint, RawResponse] = {}
+
+        async def ask(endpoint: Endpoint, done: Flag) -> None:
+            try:
+                with suppress(AspenError):
+                    raw = await self.exchange(endpoint, LIVEZ, limit, seconds, 0)
+                    responses[endpoint] = raw
+            finally:
+                done.set()
+
+        flags = {endpoint: self.flag() for endpoint in self.endpoints}
+        jobs = []
+        try:
+            for endpoint, done in flags.items():
+                try:
+                    jobs.append(self.start(partial(ask, endpoint, done), "aspen-ask"))
+                except RuntimeError:  # No thread can be started.
+                    await ask(endpoint, done)
+            for done in flags.values():
+                await done.wait(max(limit.left(), 0))
+        finally:
+            for job in jobs:
+                job.cancel()
+        return {it: responses[it] for it in self.endpoints if it in responses}
+
     async def _roll_call(self, deadline: Deadline) -> None:
         """Asks all endpoints for their cluster and index, and prefers a current one."""
-        seconds = min(ROLL_CALL_TIMEOUT, deadline.left() / 4 / len(self.endpoints))
-        responses = {}
-        for endpoint in self.endpoints:
-            with suppress(AspenError):
-                limit = Deadline(seconds)
-                responses[endpoint] = await self.exchange(
-                    endpoint, LIVEZ, limit, seconds, 0
-                )
+        responses = await self._ask_all(min(ROLL_CALL_TIMEOUT, deadline.left() / 4))
         observed = self.observed
         observed.note_roll_call(
             {it.url: raw.cluster for it, raw in responses.items() if raw.cluster}
