@@ -145,7 +145,7 @@ fn commands() -> Vec<(String, String)> {
         .filter(|c| c.get_name() != "help" && !c.is_hide_set());
     let entries = commands.map(|command| {
         let arguments = command.get_arguments().filter(|a| !a.is_global_set());
-        let arguments = arguments.filter(|argument| argument.get_id() != "help");
+        let arguments = arguments.filter(|it| it.get_id() != "help" && !it.is_hide_set());
         let about = command.get_long_about().or(command.get_about());
         let about = about.map(ToString::to_string).unwrap_or_default();
         let paragraphs = about.split("\n\n").map(|text| text.trim_end_matches('.'));

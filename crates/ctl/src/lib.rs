@@ -205,11 +205,16 @@ enum CtlCommand {
     /// aspenctl finds the legacy node, running or stopped, and checks that its data can be taken over.
     /// It prints a plan, and asks once. Then it stops that node, keeps it from starting again, and
     /// starts the packaged service with the same settings on the same data. A node of this release on
-    /// redb is migrated to SQLite.
+    /// redb is migrated to SQLite, and one in its legacy unit moves to the packaged service.
     ///
     /// Run it as root. If a step fails, the legacy node comes back. If the command is interrupted, run it
     /// again, or run aspenctl rollback.
-    Upgrade(upgrade::UpgradeOptions),
+    Upgrade {
+        #[command(flatten)]
+        options: upgrade::UpgradeOptions,
+        #[command(flatten)]
+        jobs: service_helper::JobOptions,
+    },
     /// Do a job for a unit or a package
     #[command(hide = true, subcommand)]
     ServiceHelper(service_helper::Job),
@@ -407,7 +412,7 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         | CtlCommand::Restore(_)
         | CtlCommand::NewCluster(_) => "works on files and asks no node",
         CtlCommand::Health
-        | CtlCommand::Upgrade(_)
+        | CtlCommand::Upgrade { .. }
         | CtlCommand::ServiceHelper(_)
         | CtlCommand::Rollback(_)
         | CtlCommand::Join(_)
@@ -475,7 +480,10 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::WaitMigration(options) => {
             wait_migration::wait(&client()?, options, connection.timeout, json)
         }
-        CtlCommand::Upgrade(options) => upgrade::run(options, json),
+        CtlCommand::Upgrade { options, jobs } => match jobs.job() {
+            Some(job) => service_helper::run(&job),
+            None => upgrade::run(options, json),
+        },
         CtlCommand::ServiceHelper(job) => service_helper::run(job),
         CtlCommand::Rollback(options) => host::roll_back(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),

@@ -86,8 +86,8 @@ fn nanoseconds(mut text: &str) -> Option<u128> {
                 .unwrap_or(rest.len()),
         );
         let (_, unit) = TIME_UNITS.iter().find(|(names, _)| names.contains(&name))?;
-        let number = number.trim();
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let number = number.replace(char::is_whitespace, "");
+        let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
         let digits: u128 = [whole, fraction].concat().parse().ok()?;
         let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
         let scaled = digits.checked_mul(unit.as_nanos())?;
@@ -179,6 +179,7 @@ mod tests {
             ("1 day 1 hour", 90_000_000),
             ("1.5d", 129_600_000),
             ("1.500s", 1500),
+            ("86 400\u{a0}s", 86_400_000),
             ("2000µs", 2),
             ("1 week", 604_800_000),
             ("1month", 2_630_016_000),

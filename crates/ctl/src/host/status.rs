@@ -103,7 +103,7 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
             "{name} does not start at a boot. To change that, run: systemctl enable {name}"
         ));
     }
-    if node.is_up() && timer.is_disabled {
+    if node.is_up() && (timer.is_disabled || timer.is_enabled && !timer.is_up()) {
         facts.notes.push("there is no nightly backup. To change that, run: systemctl enable --now aspen-backup.timer".to_owned());
     }
     // systemd forgets a failure at a reboot, so the unit also leaves a mark.

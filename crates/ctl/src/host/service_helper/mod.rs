@@ -64,6 +64,26 @@ pub(crate) struct OfUnit {
     unit: String,
 }
 
+/// The jobs that operators' own drop-ins and copies of units give as options of `aspenctl upgrade`.
+#[derive(Args, Debug)]
+pub(crate) struct JobOptions {
+    #[arg(long, hide = true, value_name = "UNIT")]
+    pass_credentials: Option<String>,
+    #[arg(long, hide = true, value_name = "UNIT")]
+    restore_owner: Option<String>,
+    #[arg(long, hide = true, value_name = "UNIT")]
+    prepare_backup: Option<String>,
+}
+
+impl JobOptions {
+    pub(crate) fn job(&self) -> Option<Job> {
+        let of = |unit: &Option<String>| unit.clone().map(|unit| OfUnit { unit });
+        (of(&self.pass_credentials).map(Job::PassCredentials))
+            .or(of(&self.restore_owner).map(Job::RestoreOwner))
+            .or(of(&self.prepare_backup).map(Job::PrepareBackup))
+    }
+}
+
 pub(crate) fn run(job: &Job) -> Result<bool, CtlError> {
     match job {
         Job::CheckSandbox { needs } => {

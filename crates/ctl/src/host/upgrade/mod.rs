@@ -98,17 +98,11 @@ pub(crate) struct UpgradeOptions {
     /// --via undoes a rollback, with a cluster file whose credentials may have been revoked since
     #[arg(long, hide = true)]
     keep_credentials: bool,
-    /// Another spelling of service-helper pass-credentials
-    #[arg(long, hide = true, value_name = "UNIT")]
-    pass_credentials: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
 
 pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
-    if let Some(unit) = &options.pass_credentials {
-        return super::service::credentials::pass_to(unit).map(|()| true);
-    }
     let consent = &options.consent;
     // An undo keeps the member's own CA, and must not fail for a wrong clock.
     let read = if options.keep_credentials {

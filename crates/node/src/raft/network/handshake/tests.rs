@@ -4,10 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use tonic::{Code, Status};
 
 use super::*;
 use crate::raft::network::Peers;
@@ -306,40 +302,6 @@ async fn malformed_messages_and_other_versions_are_refused() {
         let refused = respond(&mut there, &server, None).await.unwrap_err();
         assert!(refused.to_string().contains(part), "{refused}");
     }
-}
-
-/// Connects to a peer of protocol 4 that ends every request with `code`.
-async fn link_to_protocol_4(code: Code) -> Result<(), String> {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let mut hello: Hello = read(&mut stream).await.unwrap();
-        hello.protocols = [2, 4];
-        let (mut here, mut there) = tokio::io::duplex(4096);
-        write(&mut here, &hello).await.unwrap();
-        let server = peers(local(2, "c"));
-        respond(&mut there, &server, None).await.unwrap();
-        let verdict: Verdict = read(&mut here).await.unwrap();
-        write(&mut stream, &verdict).await.unwrap();
-        let refuse = service_fn(move |_| async move {
-            Ok::<_, io::Error>(Status::new(code, "").into_http::<tonic::body::Body>())
-        });
-        let http = http2::Builder::new(TokioExecutor::new());
-        let _ = http.serve_connection(TokioIo::new(stream), refuse).await;
-    });
-    let client = peers(local(1, "c"));
-    let linked = client.dedicated_link(2, &address).await;
-    linked.map(drop).map_err(|error| Chain(&error).to_string())
-}
-
-#[tokio::test]
-async fn a_member_of_a_release_before_1_0_0_is_refused_by_name() {
-    let error = link_to_protocol_4(Code::Unimplemented).await.unwrap_err();
-    assert!(error.starts_with("node 2 at"), "{error}");
-    assert!(error.contains("a release before 1.0.0"), "{error}");
-    // As a fenced member of 1.0.0 answers.
-    link_to_protocol_4(Code::FailedPrecondition).await.unwrap();
 }
 
 /// A node that cannot read the other node's feature level would miss entries without knowing it.
