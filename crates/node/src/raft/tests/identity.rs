@@ -129,7 +129,10 @@ async fn the_id_of_a_node_that_was_removed_is_not_given_to_another() {
     cluster.dirs[at] = quick_dir();
     // Added before it can say which data it has, it would be waited for and never let in.
     let early = cluster.add(leader, removed, true).await;
-    assert!(matches!(early, Err(CommandError::NotYet(_))), "{early:?}");
+    assert!(
+        matches!(early, Err(CommandError::NewcomerUnreachable(_))),
+        "{early:?}"
+    );
     assert_eq!(
         cluster.node(leader).members().await.unwrap().members.len(),
         2

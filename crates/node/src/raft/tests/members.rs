@@ -47,7 +47,9 @@ impl Cluster {
         let decided = async {
             loop {
                 match self.add(on, id, true).await {
-                    Err(CommandError::NotYet(_)) => sleep(Duration::from_millis(20)).await,
+                    Err(CommandError::NotYet(_) | CommandError::NewcomerUnreachable(_)) => {
+                        sleep(Duration::from_millis(20)).await
+                    }
                     other => return other,
                 }
             }
@@ -200,7 +202,10 @@ async fn an_unsafe_membership_change_is_refused_and_nothing_changes() {
     // Nobody is there: it can become a learner, and not a voter.
     let unused_address = cluster.addresses[&1].replace(".1:", ".99:");
     let waits = node.set_member(2, unused_address, true).await;
-    assert!(matches!(waits, Err(CommandError::NotYet(_))), "{waits:?}");
+    assert!(
+        matches!(waits, Err(CommandError::NewcomerUnreachable(_))),
+        "{waits:?}"
+    );
     set(&node, "key", "value").await.unwrap();
     for id in 2..=10 {
         node.set_member(id, format!("127.0.0.1:{id}"), false)
