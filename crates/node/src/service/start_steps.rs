@@ -187,6 +187,8 @@ impl Lifecycle {
         let mut starting = std::pin::pin!(starting);
         let result = loop {
             tokio::select! {
+                // A stop that is already waiting leaves the same files as one that comes a moment later.
+                biased;
                 started = &mut starting => break started.map(Some),
                 _ = polls.tick() => replay.report_progress(),
                 signal = signals.next() => match signal {
