@@ -31,6 +31,7 @@ const FOREIGN: &[&str] = &[
     "--keys",
     "--format",
     "--git",
+    "--no-default-features",
     "--include-ignored",
     "--install",
     "--key",
