@@ -7,7 +7,7 @@
 //! output omits the id and these fields, so the message must contain their values too:
 //!
 //! ```
-//! use aspen::internal::events;
+//! use aspen_base::telemetry::events;
 //!
 //! let (keys, milliseconds) = (1234_u64, 87_u64);
 //! tracing::info!(
