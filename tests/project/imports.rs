@@ -186,7 +186,8 @@ fn every_folder_of_a_crate_is_in_the_source_map() {
 fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
     let mut wrong = Vec::new();
     for name in CRATES {
-        let (order, all) = (order(name), imports(name));
+        let order = order(name);
+        let all = imports(name);
         let place = |module: &[String]| order.iter().position(|it| Some(it) == module.first());
         for (module, paths) in all.iter().filter(|(module, _)| place(module).is_some()) {
             for other in paths.iter().filter_map(|it| module_of(it, module, &all)) {
