@@ -40,3 +40,13 @@ fn a_node_that_is_down_for_a_night_keeps_its_directory_and_misses_its_backup() {
     host.ok("systemctl start aspen-node");
     host.wait_until(&format!("aspenctl status 2>&1 | grep -q '{MISSING}'"));
 }
+
+/// Every test of `aspenctl status` relies on this: a night that ended while its node was down would fail it.
+#[test]
+fn no_timer_elapses_on_a_test_machine() {
+    let Some(host) = Host::running() else { return };
+    for timer in ["aspen-backup.timer", "aspen-renew.timer"] {
+        let next = host.property(timer, "NextElapseUSecRealtime");
+        assert!(next.contains(" 2199-"), "{timer}: {next}");
+    }
+}

@@ -230,8 +230,13 @@ impl Machine {
             }
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
+        let last = self.run(&format!("exec 2>&1\n{script}"));
         let state = self.run("systemctl --no-pager --full status aspen-node; ls -l /var/lib/aspen");
-        panic!("never came true: {script}\n{}", text(&state.stdout));
+        panic!(
+            "never came true: {script}\n{}{}",
+            text(&last.stdout),
+            text(&state.stdout)
+        );
     }
 
     /// The journal's entries that match, oldest first, each one JSON object.

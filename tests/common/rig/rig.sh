@@ -69,7 +69,7 @@ root() (
   # shellcheck disable=SC1091
   [ "$(. /etc/os-release; echo "$ID")" != debian ] || suite=$(. /etc/os-release; echo "$VERSION_CODENAME")
   suite=${ASPEN_TEST_SUITE:-$suite}
-  made="$suite $packages, one generator, few units, curve25519"
+  made="$suite $packages, one generator, few units, curve25519, timers at rest"
   mkdir -p "$target"
   exec 9>"$base.lock"
   flock 9
@@ -81,6 +81,10 @@ root() (
   # Makes each machine choose its own identity when it boots.
   : >"$new/etc/machine-id"
   lighten "$new"
+  # Otherwise the time of day would decide whether a nightly backup or a renewal runs in the middle of a
+  # test. A test starts the timer's service itself.
+  mkdir "$new/lib/systemd/system/timer.d"
+  printf '[Timer]\nOnCalendar=\nOnCalendar=2199-01-01\n' >"$new/lib/systemd/system/timer.d/at-rest.conf"
   echo "$made" >"$new/made"
   mv "$new" "$base"
 )
