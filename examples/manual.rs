@@ -24,15 +24,29 @@ use clap_mangen::roff::{Roff, bold, roman};
 fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::args_os().nth(1).ok_or("usage: manual OUTDIR")?;
     std::fs::create_dir_all(&dir)?;
-    for mut page in pages() {
+    for page in pages() {
         let name = page.command.get_name().to_owned();
         let path = Path::new(&dir).join(format!("{name}.{}", page.section));
         page.write(&mut std::fs::File::create(path)?)?;
-        for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            clap_complete::generate_to(shell, &mut page.command, &name, &dir)?;
+        for shell in SHELLS {
+            clap_complete::generate_to(shell, &mut for_completion(&page.command), &name, &dir)?;
         }
     }
     Ok(())
+}
+
+const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Zsh, Shell::Fish];
+
+/// Leaves out the hidden subcommands, which clap would offer too.
+fn for_completion(command: &Command) -> Command {
+    let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+    // clap takes only static names.
+    let name: &str = command.get_name().to_owned().leak();
+    Command::new(name)
+        .version(env!("CARGO_PKG_VERSION"))
+        .args(command.get_arguments())
+        .groups(command.get_groups())
+        .subcommands(shown)
 }
 
 /// One program's page.
@@ -242,6 +256,19 @@ mod tests {
     /// The page with its hyphens unescaped, so that tests can search for options.
     fn plain(page: &Page) -> String {
         written(page).replace("\\-", "-")
+    }
+
+    #[test]
+    fn completions_offer_only_what_the_help_shows() {
+        let [.., ctl] = &pages();
+        for shell in SHELLS {
+            let mut script = Vec::new();
+            let command = &mut for_completion(&ctl.command);
+            clap_complete::generate(shell, command, "aspenctl", &mut script);
+            let script = String::from_utf8(script).unwrap();
+            assert!(script.contains("rollback") && script.contains("endpoint"));
+            assert!(!script.contains("service-helper"), "{shell}");
+        }
     }
 
     #[test]
