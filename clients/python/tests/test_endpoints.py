@@ -1,6 +1,7 @@
 """Whom a client believes when its endpoints disagree."""
 
 import shutil
+import threading
 from unittest import mock
 
 from aspen_client import AspenError, Batch, HistoryGone, Refused
@@ -48,6 +49,18 @@ class Endpoints(WithClient):
         self.assertEqual(
             [self.node.client.count(), self.stranger.client.count()], [0, 0]
         )
+
+    def test_the_roll_call_asks_the_endpoints_side_by_side(self):
+        def with_the_other(request, forward):
+            if request.path == "/livez":
+                both_asked.wait(LONG)
+            return forward()
+
+        both_asked = threading.Barrier(2)
+        nodes = [self.node, self.stranger]
+        endpoints = [Proxy(self, node, with_the_other).address for node in nodes]
+        client = self.connect(endpoints, timeout=LONG)
+        self.assertRaisesRegex(Refused, "different clusters", client.put, "k", "v")
 
     def test_a_client_follows_a_restore_only_once_its_endpoints_agree(self):
         first, second = Proxy(self, self.node), Proxy(self, self.node)
