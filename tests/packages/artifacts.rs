@@ -129,7 +129,7 @@ const NEXT_DEB: &str = r#"
     find tree/usr/share/aspen -maxdepth 1 -type f | while read -r template; do
       echo '# Of the next release.' >>"$template"
     done
-    dpkg-deb -Zgzip -z1 --root-owner-group -b tree next.deb
+    dpkg-deb -Znone --root-owner-group -b tree next.deb
     mv next.deb next"#;
 const NEXT_RPM: &str = r#"
     mkdir -p tree/usr/lib/debug/.build-id
@@ -141,5 +141,5 @@ const NEXT_RPM: &str = r#"
     rpmbuild --quiet -bb --define "aspen_version $VERSION" --define "staged $PWD/tree" \
       --define 'aspen_maintainer T <t@localhost>' --define 'aspen_date Thu Jan 01 2026' \
       --define 'aspen_license Apache-2.0' \
-      --define 'aspen_payload w1.gzdio' --define "_topdir $PWD/work" --define "_rpmdir $PWD" "$SPEC"
+      --define 'aspen_payload w1.zstdio' --define "_topdir $PWD/work" --define "_rpmdir $PWD" "$SPEC"
     mv */aspen-"$VERSION"-1.*.rpm next"#;
