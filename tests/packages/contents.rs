@@ -291,7 +291,14 @@ fn lintian_reports_no_problems() {
         return;
     };
     let package = package.to_str().unwrap();
-    let options = ["--allow-root", "--pedantic", "--display-info", package];
+    let options = [
+        "--allow-root",
+        "--pedantic",
+        "--display-info",
+        // Only the tests' package is uncompressed.
+        "--suppress-tags=uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball",
+        package,
+    ];
     let Some(found) = output_of("lintian", &options) else {
         return;
     };
