@@ -123,6 +123,8 @@ fn reinstalling_restores_the_node_and_purging_keeps_the_data() {
     host.ok("systemctl enable -q --now aspen-backup.timer");
     let before = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
 
+    // A run of dpkg that was killed leaves this directory.
+    host.ok("mkdir -p /var/lib/dpkg/tmp.ci");
     host.ok("dpkg-reconfigure -f noninteractive aspen 2>&1; systemctl is-active aspen-node");
     host.dpkg("-r aspen");
     assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
