@@ -15,7 +15,7 @@ use std::path::Path;
 use aspen::Backend;
 use aspen::internal::config::{DEFAULT_FILE, KEYS};
 use aspen::internal::names;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, Resettable};
 use clap::{Command, CommandFactory as _, ValueHint};
 use clap_complete::Shell;
 use clap_mangen::Man;
@@ -37,16 +37,18 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Zsh, Shell::Fish];
 
-/// Leaves out the hidden subcommands, which clap would offer too.
+/// Leaves out the hidden subcommands and options, which clap would offer too.
 fn for_completion(command: &Command) -> Command {
-    let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+    let subcommands = command.get_subcommands().filter(|it| !it.is_hide_set());
+    let arguments = command.get_arguments().filter(|it| !it.is_hide_set());
     // clap takes only static names.
     let name: &str = command.get_name().to_owned().leak();
     Command::new(name)
-        .version(env!("CARGO_PKG_VERSION"))
-        .args(command.get_arguments())
-        .groups(command.get_groups())
-        .subcommands(shown)
+        .version(command.get_version().map(|_| env!("CARGO_PKG_VERSION")))
+        .about(command.get_about().cloned().unwrap_or_default())
+        // A conflict may name an option that is left out.
+        .args(arguments.map(|it| it.clone().conflicts_with(Resettable::Reset)))
+        .subcommands(subcommands.map(for_completion))
 }
 
 /// One program's page.
@@ -267,7 +269,9 @@ mod tests {
             clap_complete::generate(shell, command, "aspenctl", &mut script);
             let script = String::from_utf8(script).unwrap();
             assert!(script.contains("rollback") && script.contains("endpoint"));
-            assert!(!script.contains("service-helper"), "{shell}");
+            for hidden in ["service-helper", "with-others"] {
+                assert!(!script.contains(hidden), "{shell}: {hidden}");
+            }
         }
     }
 
