@@ -103,6 +103,7 @@ class LoopState:
         self.idle: Idle = defaultdict(list)
         self.buffer = memoryview(bytearray(PIECE_BYTES))
         self.cleanups: set[Flag] = set()
+        self.roll_call: asyncio.Task[None] | None = None
         self.closer = _close_at_shutdown(self.idle, self.cleanups)
 
 
@@ -130,6 +131,8 @@ class AsyncCluster(Cluster):
     async def close(self) -> None:
         state = await self._state()
         try:
+            if state.roll_call and state.roll_call.cancel():
+                await asyncio.wait([state.roll_call])
             await self._wait_for_releases(state)
         finally:
             self._threads.close()
@@ -145,6 +148,22 @@ class AsyncCluster(Cluster):
             if end.has_passed():
                 return
             await asyncio.sleep(CLOSE_CHECK)
+
+    async def first_roll_call(self, deadline: Deadline) -> None:
+        """One task asks for all callers, and goes on if they are cancelled.
+
+        Otherwise a hung node would fail every call that has a short limit of its own.
+        """
+        state = await self._state()
+        task = state.roll_call
+        if task is None or task.done():
+            task = asyncio.create_task(super().first_roll_call(deadline))
+            # Without a caller, asyncio would log a refusal. The next call meets it again.
+            task.add_done_callback(lambda it: it.cancelled() or it.exception())
+            state.roll_call = task
+        await asyncio.wait([task], timeout=deadline.left())
+        if task.done() and not task.cancelled():
+            task.result()
 
     def for_threads(self) -> Cluster:
         return self._threads

@@ -184,12 +184,16 @@ class Cluster(ABC):
         for endpoint in self.endpoints:
             endpoint.name.prefetch()
         deadline = deadline or Deadline(self.timeout + wait)
-        if len(self.endpoints) > 1 and not self.observed.has_response:
-            await self._roll_call(deadline)
         # A hung node must leave time for the others. A single endpoint may be a load
         # balancer, which sends the next attempt to another node.
         seconds = min(self.timeout, deadline.left())
         attempt_timeout = min(attempt_timeout, seconds / max(len(self.endpoints), 2))
+        # The roll call must not shrink these shares, or a slow cluster would fit in none.
+        roll_call_seconds = 0.0
+        if len(self.endpoints) > 1 and not self.observed.has_response:
+            before = deadline.left()
+            await self.first_roll_call(deadline)
+            roll_call_seconds = before - deadline.left()
         wait += len(request.body) / SLOW_LINK_BYTES_PER_SECOND
         # A write that has an index was sent by an earlier call.
         is_in_doubt = AFTER in request.headers
@@ -198,7 +202,8 @@ class Cluster(ABC):
             for endpoint in self.by_preference():
                 number = self.endpoints.index(endpoint)
                 untried = max(len(self.endpoints) - len(failures), 1)
-                seconds = min(attempt_timeout, deadline.left() / untried)
+                share = (deadline.left() + roll_call_seconds) / untried
+                seconds = min(attempt_timeout, share)
                 quick = Deadline(FRESH)
                 try:
                     if request.method != "GET" and not (
@@ -245,6 +250,9 @@ class Cluster(ABC):
             if on_failure:
                 on_failure(_combine(errors, is_in_doubt))
             await self.sleep(PAUSE)
+
+    async def first_roll_call(self, deadline: Deadline) -> None:
+        await self._roll_call(deadline)
 
     async def _ask_all(self, seconds: float) -> dict[Endpoint, RawResponse]:
         """Asks side by side, so that the endpoints that hang cost `seconds` together."""

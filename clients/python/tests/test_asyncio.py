@@ -10,7 +10,7 @@ from unittest import IsolatedAsyncioTestCase, mock
 import aspen_client
 from aspen_client import AsyncClient, Batch, Unavailable
 from both_clients import WithClient
-from servers import LONG, Proxy, empty_node
+from servers import LONG, Proxy, empty_node, until
 
 TTL = 10_000
 
@@ -60,6 +60,25 @@ class Cancellation(BehindProxy):
         go_on.set()
         await asyncio.to_thread(done.wait)
         self.assertEqual(await self.client.get("k"), "v")
+
+    @mock.patch("aspen_client._cluster.ROLL_CALL_TIMEOUT", LONG)
+    async def test_the_roll_call_outlasts_a_cancelled_call(self):
+        def note(request, forward):
+            paths.append(request.path)
+            return forward()
+
+        paths = []
+        arrived, go_on, _ = self.hold_next("GET")
+        endpoints = [Proxy(self, self.node, note).address, self.proxy.address]
+        async with AsyncClient(endpoints, timeout=LONG) as client:
+            task = asyncio.create_task(client.get("k"))
+            await asyncio.to_thread(arrived.wait)
+            await asyncio.to_thread(until, lambda: paths)
+            task.cancel()
+            await asyncio.wait([task])
+            go_on.set()
+            self.assertIsNone(await client.get("k"))
+        self.assertEqual(paths.count("/livez"), 1)
 
     @mock.patch("aspen_client._lock.ATTEMPT_TIMEOUT", LONG)
     async def test_the_claim_of_a_cancelled_acquisition_cannot_land_later(self):

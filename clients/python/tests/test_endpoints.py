@@ -5,6 +5,7 @@ import threading
 from unittest import mock
 
 from aspen_client import AspenError, Batch, HistoryGone, Refused
+from aspen_client._cluster import Cluster
 from both_clients import WithAsyncClient, WithClient
 from servers import LONG, Proxy, empty_node, skip_with_previous_release
 
@@ -17,6 +18,10 @@ class Endpoints(WithClient):
         self.node = empty_node(self, records=FEW_RECORDS)
         self.stranger = empty_node(self)
         skip_with_previous_release(self, self.node)
+        # A node on a busy machine must not miss the roll call.
+        patience = mock.patch("aspen_client._cluster.ROLL_CALL_TIMEOUT", LONG)
+        patience.start()
+        self.addCleanup(patience.stop)
 
     def test_a_first_endpoint_that_is_cut_off_makes_no_write_fail(self):
         def cut_off(request, forward):
@@ -61,6 +66,22 @@ class Endpoints(WithClient):
         endpoints = [Proxy(self, node, with_the_other).address for node in nodes]
         client = self.connect(endpoints, timeout=LONG)
         self.assertRaisesRegex(Refused, "different clusters", client.put, "k", "v")
+
+    def test_a_roll_call_without_answers_leaves_each_endpoint_its_share(self):
+        def silent_in_roll_call(request, forward):
+            if request.path == "/livez":
+                over.wait()
+            return forward()
+
+        over = threading.Event()
+        self.addCleanup(over.set)
+        endpoints = [Proxy(self, self.node, silent_in_roll_call).address for _ in "ab"]
+        client = self.connect(endpoints, timeout=4)
+        with mock.patch.object(Cluster, "send_to", side_effect=EOFError) as send_to:
+            self.assertRaises(EOFError, client.get, "k")
+        _, _, _, share, _ = send_to.call_args.args
+        # The roll call takes a quarter of the time limit.
+        self.assertGreater(share, 3 / len(endpoints))
 
     def test_a_client_follows_a_restore_only_once_its_endpoints_agree(self):
         first, second = Proxy(self, self.node), Proxy(self, self.node)
