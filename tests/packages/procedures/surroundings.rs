@@ -66,11 +66,11 @@ fn an_upgraded_node_outlasts_a_late_disk_a_taken_port_and_an_emptied_configurati
     on_host(|host| {
         host.write(
             &format!("{UNITS}/srv-kv.mount"),
-            "[Mount]\nWhat=/run/disk\nWhere=/srv/kv\nType=none\nOptions=bind\n",
+            "[Mount]\nWhat=/mnt/disk\nWhere=/srv/kv\nType=none\nOptions=bind\n",
         );
         // Only this machine's view of the setting changes.
         host.ok(
-            "mkdir /run/disk; systemctl daemon-reload; systemctl start srv-kv.mount
+            "mkdir /mnt/disk; systemctl daemon-reload; systemctl start srv-kv.mount
                  echo 0 >/run/zero; mount --bind /run/zero /proc/sys/user/max_user_namespaces",
         );
         let node = node_in(host, "/srv/kv", "", "--data-dir /srv/kv");
