@@ -495,3 +495,14 @@ fn a_bad_configuration_is_reported_on_standard_error_and_to_the_service_manager(
         .unwrap();
     assert_eq!(finished(&usage).code, 64);
 }
+
+/// A feature of the allocator does this, and no code of the node.
+#[test]
+fn a_node_uses_no_transparent_huge_pages() {
+    let scenario = plain();
+    let copy = scenario.copy();
+    let mut node = copy.launch().start();
+    node.ready();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
