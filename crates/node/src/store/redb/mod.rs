@@ -75,8 +75,10 @@ const IDEMPOTENCY: TableDefinition<'_, u64, IdempotencyRow> =
 const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
     TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
-/// Memory for cached pages; redb's default is 1 GiB.
-const CACHE_BYTES: usize = 64 << 20;
+/// Memory for cached pages; redb's default is 1 GiB. The cache costs several times its size, because many
+/// threads allocate its pages, and each page that stays keeps its freed neighbours resident. The kernel caches
+/// the file too, so this only has to hold the inner pages of the trees.
+const CACHE_BYTES: usize = 16 << 20;
 /// The disk space that a write needs, as a multiple of the row's length. redb writes the row's whole page
 /// to a new place.
 const GROWTH: u64 = 2;
