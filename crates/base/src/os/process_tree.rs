@@ -29,6 +29,9 @@ use self::keeper::Keeper;
 
 /// The signals by which a user or a service manager asks for an exit.
 const STOP_SIGNALS: [i32; 3] = [SIGINT, SIGQUIT, SIGTERM];
+/// How long a process may take to stop. Another program may have continued it.
+const STOP_TIME: Duration = Duration::from_secs(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The exit code that stands for SIGKILL.
 const KILLED: u8 = 137;
 
@@ -193,8 +196,15 @@ impl ProcessTree {
             return;
         }
         let mut stopped = Vec::new();
+        let deadline = Instant::now() + STOP_TIME;
         loop {
             let known = stopped.len();
+            // A process stops only after the fork that it has begun, so this comes before the search.
+            let may_fork = |it: &Descendant| stopped.contains(&it.id) && it.is_running();
+            if Instant::now() < deadline && descendants(&self.inherited).iter().any(may_fork) {
+                sleep(STOP_POLL_INTERVAL);
+                continue;
+            }
             for id in self.ids() {
                 // It may have ended meanwhile, or be another user's.
                 if !stopped.contains(&id) && kill(id, Signal::SIGSTOP).is_ok() {

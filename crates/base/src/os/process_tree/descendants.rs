@@ -12,6 +12,17 @@ pub(super) struct Descendant {
     pub(super) id: Pid,
     /// Tells it from a later process with the same ID. `None` if it is hidden.
     started: Option<u64>,
+    /// Its ID in `/proc`.
+    listed: i32,
+}
+
+impl Descendant {
+    /// Whether one of its threads runs, or waits for a processor.
+    pub(super) fn is_running(&self) -> bool {
+        let tasks = Process::new(self.listed).and_then(|it| it.tasks());
+        let mut tasks = tasks.into_iter().flatten().flatten();
+        tasks.any(|task| task.stat().is_ok_and(|stat| stat.state == 'R'))
+    }
 }
 
 /// Without the `excluded` ones and theirs. A parent comes before its children.
@@ -41,6 +52,7 @@ pub(super) fn descendants(excluded: &[Descendant]) -> Vec<Descendant> {
             let child = id.map(|id| Descendant {
                 id: Pid::from_raw(id),
                 started,
+                listed,
             });
             if let Some(child) = child.filter(|it| !excluded.contains(it)) {
                 parents.push(listed);
