@@ -190,7 +190,7 @@ class Cluster(ABC):
         attempt_timeout = min(attempt_timeout, seconds / max(len(self.endpoints), 2))
         # The roll call must not shrink these shares, or a slow cluster would fit in none.
         roll_call_seconds = 0.0
-        if len(self.endpoints) > 1 and not self.observed.has_response:
+        if len(self.endpoints) > 1 and self.observed.needs_roll_call:
             before = deadline.left()
             await self.first_roll_call(deadline)
             roll_call_seconds = before - deadline.left()
@@ -284,13 +284,17 @@ class Cluster(ABC):
 
     async def _roll_call(self, deadline: Deadline) -> None:
         """Asks all endpoints for their cluster and index, and prefers a current one."""
-        responses = await self._ask_all(min(ROLL_CALL_TIMEOUT, deadline.left() / 4))
+        seconds = min(ROLL_CALL_TIMEOUT, deadline.left() / 4)
+        limit = Deadline(seconds)
+        responses = await self._ask_all(seconds)
         observed = self.observed
         observed.note_roll_call(
             {it.url: raw.cluster for it, raw in responses.items() if raw.cluster}
         )
+        # On a slow cluster, the next call would only wait in vain again.
+        if responses or limit.has_passed():
+            observed.needs_roll_call = False
         if responses:
-            observed.has_response = True
             best = min(responses, key=lambda it: responses[it].is_behind)
             self._nodes.preferred = self.endpoints.index(best)
         # A fenced node names no cluster, and its index may be that of another one.
@@ -346,7 +350,7 @@ class Cluster(ABC):
                 raw = await self.exchange(
                     endpoint, signed, deadline, attempt_timeout, wait
                 )
-                observed.has_response = True
+                observed.needs_roll_call = False
                 if (
                     raw.cluster
                     and not observed.note_cluster(endpoint.url, raw.cluster)

@@ -33,7 +33,7 @@ class Observed:
         self._index: tuple[int | None, Deadline] = None, Deadline(0)
         self._runs: deque[str] = deque(maxlen=KEPT_RUNS)
         self.interruptions = 0
-        self.has_response = False
+        self.needs_roll_call = True
         self.cluster: str | None = None
         self.members: set[str] = set()  # The URLs that have named `cluster`.
 

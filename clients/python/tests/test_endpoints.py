@@ -83,6 +83,10 @@ class Endpoints(WithClient):
         # The roll call takes a quarter of the time limit.
         self.assertGreater(share, 3 / len(endpoints))
 
+        # A caller with a short limit of its own would never get past a second one.
+        with mock.patch.object(Cluster, "_ask_all", side_effect=EOFError):
+            self.assertIsNone(client.get("k"))
+
     def test_a_client_follows_a_restore_only_once_its_endpoints_agree(self):
         first, second = Proxy(self, self.node), Proxy(self, self.node)
         client = self.connect([first.address, second.address], timeout=LONG)
