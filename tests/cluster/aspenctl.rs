@@ -21,7 +21,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use self::retry::{assert_handed_over, run_rolling, until_printed};
-use common::client::{put, send_request, until, value, wait_until_ready};
+use common::client::{flush, put, send_request, until, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::{under_load, writers};
@@ -210,6 +210,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
         },
         |response| response.status == 200,
     );
+    flush(cluster.address(3));
     let old = cluster.cluster_id(3);
     let data = cluster.data(3);
     let alone = ["new-cluster", "--data-dir", data.to_str().unwrap()];

@@ -1,7 +1,7 @@
 //! A member that stays behind its cluster says so. That a slow one keeps up is checked in simulated
 //! time (`tests/simulation`).
 
-use common::client::{put, until, wait_until_ready};
+use common::client::{eventually, flush, put, until, wait_until_ready};
 use common::cluster::Cluster;
 use common::node::get;
 use rusqlite::Connection;
@@ -18,9 +18,17 @@ fn a_member_that_stays_behind_says_so_until_it_has_caught_up() {
     };
     until_behind_is(0);
     // Any cause would do; this one lasts as long as the test wants.
+    flush(address);
     let lock = Connection::open(cluster.data(follower).join("state-machine.db")).unwrap();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
-    put(cluster.address(cluster.leader()), "key", "value");
+    let leader = cluster.address(cluster.leader());
+    put(leader, "buffered", "value");
+    eventually("the flush meets the lock", || {
+        get(address, "/metrics")
+            .body
+            .contains("\naspen_storage_locked 1\n")
+    });
+    put(leader, "key", "value");
     until_behind_is(1);
     for path in ["/health", "/readyz?verbose"] {
         let response = get(address, path);

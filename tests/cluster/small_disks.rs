@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use common::client::{eventually, put, request_with_retry, send_request, until, value};
+use common::client::{eventually, flush, put, request_with_retry, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::finished;
@@ -19,6 +19,9 @@ fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out()
     let leader = cluster.address(cluster.leader());
     put(leader, "kept", "value");
     put(leader, "large", &"v".repeat(3_000_000));
+    // Otherwise the value may never reach the file.
+    assert!(value(cluster.address(1), "large").is_some());
+    flush(cluster.address(1));
     assert_eq!(
         send_request(leader, "DELETE", "/api/kv/large", None).status,
         200

@@ -191,7 +191,7 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     let stuck = settled_leader(&cluster);
-    let slowed = slow(cluster.pid(stuck), &["apply"], "pwrite64", 3 * BOUND);
+    let slowed = slow(cluster.pid(stuck), &["flush"], "pwrite64", 3 * BOUND);
     wait_for_new_leader(&cluster, stuck);
     assert_reports_stall(cluster.address(stuck), stuck);
     drop(slowed);

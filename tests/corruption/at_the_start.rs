@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use aspen::internal::raft_log::Log;
-use common::client::{eventually, healthy, put, value};
+use common::client::{eventually, flush, healthy, put, value};
 use common::cluster::Cluster;
 use common::corruption::{KEY, RIGHT, fill, flip_bit};
 use common::fixture::scratch;
@@ -236,6 +236,7 @@ fn after_a_kill_the_repair_is_named_once_the_write_ahead_log_is_set_aside() {
     std::fs::copy(&file, &corrupt).unwrap();
     flip(&corrupt, APPLIED_INDEX);
     put(cluster.start(1), "last", "kept");
+    flush(cluster.address(1));
     cluster.kill(1);
     std::fs::copy(&corrupt, &file).unwrap();
     move_wal_away(&launch(&cluster).start().end().with(65).log);

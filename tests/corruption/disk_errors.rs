@@ -2,7 +2,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use common::client::{healthy, put, send_request, value, wait_until_ready};
+use common::client::{
+    eventually, flush, healthy, put, send_request, until, value, wait_until_ready,
+};
 use common::cluster::Cluster;
 use common::corruption::{KEY, RIGHT, fill};
 use common::disk::{FaultyDisk, inject_fault, is_root};
@@ -23,6 +25,9 @@ fn with_cold_cache(backend: &'static str) -> Cluster {
     (0..70).for_each(|_| _ = put(cluster.address(1), "zz", ""));
     cluster.stop(1);
     wait_until_ready(cluster.start(1));
+    if backend == "sqlite" {
+        flush(cluster.address(1));
+    }
     cluster
 }
 
@@ -40,8 +45,12 @@ fn a_write_outlasts_a_read_that_fails_once() {
         let cluster = with_cold_cache(backend);
         let address = cluster.address(1);
         // The first read of SQLite's file is the node's own look at its header.
-        let nth = if backend == "sqlite" { 2 } else { 1 };
-        let _faulty = fail_reads(&cluster, &["apply"], &format!("error=EIO:when={nth}"));
+        let (thread, nth) = if backend == "sqlite" {
+            ("flush", 2)
+        } else {
+            ("apply", 1)
+        };
+        let _faulty = fail_reads(&cluster, &[thread], &format!("error=EIO:when={nth}"));
         let written = send_request(
             address,
             "PUT",
@@ -49,7 +58,10 @@ fn a_write_outlasts_a_read_that_fails_once() {
             Some(&json!({"value": "new"})),
         );
         assert_eq!(written.status, 200, "{backend}: {written:?}");
-        assert_eq!(integrity(address)["history"]["disk_errors"], 1, "{backend}");
+        eventually(backend, || {
+            integrity(address)["history"]["disk_errors"] == 1
+        });
+        healthy(address);
     }
 }
 
@@ -68,8 +80,13 @@ fn a_node_goes_on_by_itself_once_its_disk_reads_again() {
             "/api/kv/a100",
             Some(&json!({"value": "new"})),
         );
-        assert_eq!(written.status, 504, "{backend}: {written:?}");
-        assert!(get(address, "/health").body.contains("aspenctl repair"));
+        // SQLite is read only in the flush.
+        let wanted = if backend == "sqlite" { 200 } else { 504 };
+        assert_eq!(written.status, wanted, "{backend}: {written:?}");
+        until(
+            || get(address, "/health"),
+            |health| health.body.contains("aspenctl repair"),
+        );
         drop(faulty);
         healthy(address);
         put(address, "later", "served");

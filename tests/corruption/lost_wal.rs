@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
-use common::client::{eventually, healthy, put, request_with_retry, send_request, value};
+use common::client::{eventually, flush, healthy, put, request_with_retry, send_request, value};
 use common::cluster::Cluster;
 use common::fixture::{Scratch, quick_scratch};
 use common::listing;
@@ -83,7 +83,7 @@ impl Writer {
         assert_eq!(response.status, 200, "{response:?}");
     }
 
-    /// Each batch changes two keys on different pages. The node has applied them all afterwards.
+    /// Each batch changes two keys on different pages. The database gets each in a commit of its own.
     fn conditional_batches(&mut self, count: usize) {
         for _ in 0..count {
             let first = rng().random_range(0..KEYS);
@@ -92,8 +92,9 @@ impl Writer {
             keys.iter().for_each(|key| self.versions[*key] += 1);
             let set = keys.map(|key| pair(key, self.versions[key]));
             self.post(&json!({"expect": expect, "set": set}));
+            value(self.address, "other");
+            flush(self.address);
         }
-        value(self.address, "other");
     }
 
     /// Writes before and after a read begins, which then holds back each checkpoint.

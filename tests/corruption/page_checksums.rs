@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use common::client::{eventually, put, value};
+use common::client::{eventually, flush, put, value};
 use common::corruption::{KEY, RIGHT, flip_bit};
 use common::disk::Disk;
 use common::node::get;
@@ -91,6 +91,7 @@ fn a_reader_keeps_its_file_until_a_later_start() {
     let mut node = installation.node(1).start();
     let address = node.ready();
     put(address, KEY, RIGHT);
+    flush(address);
     assert_eq!(read(&reader).as_deref(), Some(RIGHT));
     assert!(!has_checksums(address));
     let log = node.stop().with(0).log;

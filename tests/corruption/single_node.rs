@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use common::client::{healthy, put, send_request, until, value};
+use common::client::{eventually, healthy, put, send_request, until, value};
 use common::corruption::{KEY, KEYS, RIGHT, fill, flip_bit, zero_page};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, get, node_on};
@@ -205,7 +205,17 @@ fn a_write_that_is_the_first_to_meet_a_corrupt_page_blocks_later_ones() {
         zero_page(&dir.join("data").join(file));
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
-        assert_eq!(writes_around_the_key(address), [200, 504, 503]);
+        let write = |key: &str| {
+            let body = json!({"value": "new"});
+            send_request(address, "PUT", &format!("/api/kv/{key}"), Some(&body)).status
+        };
+        assert_eq!(write("zz"), 200);
+        // SQLite meets the page only in the flush.
+        assert_eq!(write(KEY), if backend == "sqlite" { 200 } else { 504 });
+        eventually("writes are blocked", || {
+            super::integrity(address)["damage"]["blocks_writes"] == true
+        });
+        assert_eq!(write("zz"), 503);
         assert!(value(address, "z299").is_some());
         node.stop().with(0);
         // The entry that cannot be applied is still in the log. redb has not closed the file.
@@ -213,7 +223,9 @@ fn a_write_that_is_the_first_to_meet_a_corrupt_page_blocks_later_ones() {
         if backend == "redb" {
             node.end().with(65);
         } else {
-            assert!(value(node.ready(), "z299").is_some());
+            let address = node.ready();
+            assert!(value(address, "z299").is_some());
+            assert_eq!(value(address, KEY).as_deref(), Some("new"));
         }
     }
 }

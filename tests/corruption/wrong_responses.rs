@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use common::client::{Client, put, request_with_retry, send_request, value};
+use common::client::{Client, flush, put, request_with_retry, send_request, value};
 use common::cluster::Cluster;
 use common::load::times;
 use common::node::Response;
@@ -79,6 +79,8 @@ fn fill(address: SocketAddr) -> Rows {
     // A start reads the keys of the last writes, and would find the fault first.
     (0..70).for_each(|_| _ = put(address, "other", ""));
     put(address, "other", &"#".repeat(6 * PAGE));
+    value(address, "other");
+    flush(address);
     put(address, "other", "last");
     rows
 }

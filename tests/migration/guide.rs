@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use crate::migration::offline_tool::GUIDE;
-use common::client::{Client, last_applied, put, until, value};
+use common::client::{Client, flush, last_applied, put, until, value};
 use common::node::get;
 use common::operator::Operator;
 use common::{find, listing, read};
@@ -186,6 +186,7 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
     let wal = operator.path("data/node-1/state-machine.db-wal");
     for round in 0..3 {
         put(address, "before", &format!("value {round}"));
+        flush(address);
         assert!(wal.metadata().unwrap().len() > 0);
         if find("sqlite3").is_some() {
             let command =

@@ -42,7 +42,7 @@ const STALLS: [(&str, Stall); 3] = [
     (
         "its database writes in 3 s",
         Stall::Slow {
-            thread: "apply",
+            thread: "flush",
             call: "pwrite64",
         },
     ),

@@ -227,6 +227,13 @@ pub fn last_applied(address: SocketAddr) -> u64 {
         .unwrap_or(0)
 }
 
+/// Returns once the node's database has every write that the node has applied. A digest flushes the write
+/// buffer, and unlike a checkpoint changes nothing else.
+pub fn flush(address: SocketAddr) {
+    let digest = send_request(address, "GET", "/admin/digest", None);
+    assert_eq!(digest.status, 200, "{digest:?}");
+}
+
 /// Asks until `wanted` is true of the response. Nothing is measured: the bound
 /// only turns a hang into a failure.
 pub fn until(mut fetch: impl FnMut() -> Response, wanted: impl Fn(&Response) -> bool) -> Response {

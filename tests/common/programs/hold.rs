@@ -1,4 +1,4 @@
-//! Keeps a node's migration at one step, while the rest of the node runs.
+//! Keeps a node's migration or flush at one step, while the rest of the node runs.
 
 use std::path::PathBuf;
 
@@ -14,6 +14,12 @@ pub const PUBLISH: &str = "rename state-machine.db";
 pub const CATCH_UP: &str = "catch up state-machine.db";
 /// The first sync after the switch.
 pub const SYNC: &str = "fsync state-machine.db-wal";
+
+/// Steps of a flush of the write buffer, in their order.
+pub const FLUSH: &str = "flush state-machine.db";
+pub const COMMIT_FLUSH: &str = "commit flush state-machine.db";
+/// The database has the changes, and the buffer still has them too.
+pub const FLUSHED: &str = "flushed state-machine.db";
 
 pub struct Hold(Scratch);
 

@@ -294,7 +294,7 @@ pub(crate) const SLOW_DISK: Fault = Fault {
         let victim = victim(testbed, rng);
         let (thread, call) = match rng.random() {
             true => ("raft-log", "fdatasync"),
-            false => ("apply", "pwrite64"),
+            false => ("flush", "pwrite64"),
         };
         let time = Duration::from_millis(rng.random_range(100..2000));
         let slowed = slow(testbed.pid(victim), &[thread], call, time);

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
-use common::client::{put, request_with_retry, send_request, until};
+use common::client::{flush, put, request_with_retry, send_request, until};
 use common::events::Events;
 use common::fixture::quick_scratch;
 use common::node::{Response, get, node_on};
@@ -186,6 +186,8 @@ fn the_history_outlasts_restarts_and_a_migration_and_a_kill_invents_no_change() 
     let address = node.ready();
     write_on_conditions(address, "killed");
     put(address, "plain", "1");
+    // Entries that the next start applies again have known effects.
+    flush(address);
     node.signal(nix::sys::signal::Signal::SIGKILL);
     node.end().killed();
     let mut node = node_on(&dir).start();

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use common::client::{Client, put, send_request, until, value};
+use common::client::{Client, flush, put, send_request, until, value};
 use common::fixture::scratch;
 use common::load::{under_load, writers};
 use common::node::{Launch, get, node_on};
@@ -229,6 +229,7 @@ fn a_compaction_is_refused_while_another_program_has_the_database_open() {
         let process = format!("process {} (", std::process::id());
         assert!(refused.body.contains(&process), "{refused:?}");
         put(address, &keys.to_string(), "later");
+        flush(address);
         let count = "SELECT count(*) FROM state_machine_kv";
         assert_eq!(reader.query_row(count, [], |row| row.get(0)), Ok(keys));
     }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
+use common::client::flush;
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{Response, bare_node, get, node_on, reserved_address, send, until_listening};
@@ -29,8 +30,9 @@ fn put(address: SocketAddr, key: &str) -> Response {
     )
 }
 
-/// Opens the node's database from the test process, and runs `sql` to take a lock.
-fn hold_lock(dir: &Path, sql: &str) -> Connection {
+/// Opens the database of the node at `address` from the test process, and runs `sql` to take a lock.
+fn hold_lock(dir: &Path, address: SocketAddr, sql: &str) -> Connection {
+    flush(address);
     let connection = Connection::open(dir.join("state-machine.db")).unwrap();
     connection.execute_batch(sql).unwrap();
     connection
@@ -43,9 +45,8 @@ fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) {
         for (path, status) in [
             ("/livez", 200),
             ("/api/kv/before?consistency=stale", 200),
-            // A node that is alone need not wait for the write before a linearizable read.
             ("/api/kv/before", 200),
-            ("/api/kv/during", 404),
+            ("/api/kv/during", 200),
             ("/status", 200),
             ("/metrics", 200),
         ] {
@@ -85,25 +86,29 @@ fn a_write_lock_of_another_program_blocks_only_writes() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, address, "BEGIN IMMEDIATE");
     let holder = format!("process {} (", std::process::id());
 
-    let waiting = spawn(move || put(address, "during"));
+    // The node notices the lock when it flushes this write.
+    assert_eq!(put(address, "during").status, 200);
     let message = until_locked(address);
     assert!(
         message.contains(&holder) && message.contains("write lock"),
         "{message}"
     );
+    let waiting = spawn(move || put(address, "refused"));
     probe(address, &waiting);
-    // The write is in the Raft log, so it will be applied later.
-    let waited = waiting.join().unwrap();
-    assert_eq!((waited.status, &*waited.error_code()), (504, "unconfirmed"));
-    let refused = put(address, "refused");
+    let refused = waiting.join().unwrap();
     let code = refused.error_code();
     assert_eq!((refused.status, &*code), (503, "storage_locked"));
     assert!(refused.body.contains(&holder), "{refused:?}");
     let snapshot = send(address, "POST", "/admin/snapshot", "");
     assert_eq!(snapshot.error_code(), "storage_locked", "{snapshot:?}");
+    // Without the flush, these would lack an acknowledged write.
+    for path in ["/admin/backup", "/admin/digest"] {
+        let refused = get(address, path);
+        assert_eq!(refused.error_code(), "storage_locked", "{refused:?}");
+    }
     let metrics = get(address, "/metrics").body;
     assert!(metrics.lines().any(|line| line == "aspen_storage_locked 1"));
 
@@ -126,10 +131,12 @@ fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
     let address = cluster.address(follower);
     assert_eq!(put(address, "before").status, 200);
     assert_eq!(get(address, "/api/kv/before").status, 200);
-    let lock = hold_lock(&cluster.data(follower), "BEGIN IMMEDIATE");
+    let lock = hold_lock(&cluster.data(follower), address, "BEGIN IMMEDIATE");
     let since = Instant::now();
     assert_eq!(put(address, "during").status, 200);
     until_locked(address);
+    // The first write is in the buffer. This one has to wait for its flush.
+    assert_eq!(put(cluster.address(cluster.leader()), "later").status, 200);
     let waiting: Vec<_> = (0..30)
         .map(|_| {
             // Send them one after another, so that they are not batched.
@@ -163,25 +170,23 @@ fn no_write_fails_because_of_a_brief_lock() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
-    let first = spawn(move || put(address, "first"));
+    let lock = hold_lock(&dir, address, "BEGIN IMMEDIATE");
+    assert_eq!(put(address, "first").status, 200);
     until_locked(address);
     let second = spawn(move || put(address, "second"));
-    wait_for("both writes wait", || {
+    wait_for("the write waits", || {
         let metrics = get(address, "/metrics").body;
-        // The request for the metrics is the third.
-        metrics.contains("\naspen_http_requests_in_flight 3\n") || first.is_finished()
+        // The request for the metrics is the other one.
+        metrics.contains("\naspen_http_requests_in_flight 2\n") || second.is_finished()
     });
     lock.execute_batch("COMMIT").unwrap();
-    let responses = [first, second].map(|write| write.join().unwrap());
+    let response = second.join().unwrap();
     wait_for("healthy", || get(address, "/health").status == 200);
     let log = node.stop().with(0).log;
     let (_, rest) = log.split_once("The lock is gone after ").unwrap();
     let lasted = Duration::from_millis(rest.split(' ').next().unwrap().parse().unwrap());
     println!("the lock lasted {lasted:?}");
-    for response in responses {
-        assert!(response.status == 200 || lasted > SHORT, "{response:?}");
-    }
+    assert!(response.status == 200 || lasted > SHORT, "{response:?}");
 }
 
 #[test]
@@ -190,13 +195,14 @@ fn a_node_stops_in_spite_of_a_lock_and_loses_nothing() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
-    let waiting = spawn(move || put(address, "during"));
+    let lock = hold_lock(&dir, address, "BEGIN IMMEDIATE");
+    assert_eq!(put(address, "during").status, 200);
     until_locked(address);
     node.signal(Signal::SIGTERM);
-    node.end().with(0);
-    assert_eq!(waiting.join().unwrap().status, 504);
+    assert!(node.end().with(0).log.contains("only in the Raft log"));
     drop(lock);
+    let copied = common::convert(&dir.join("state-machine.db"), &dir.join("copy"), &[]);
+    assert!(copied.err.contains("lacks the latest writes"), "{copied:?}");
 
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -211,11 +217,10 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
-    let waiting = spawn(move || put(address, "during"));
+    let lock = hold_lock(&dir, address, "BEGIN IMMEDIATE");
+    assert_eq!(put(address, "during").status, 200);
     until_locked(address);
     node.stop().with(0);
-    waiting.join().unwrap();
 
     let address = reserved_address();
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
@@ -238,7 +243,11 @@ fn a_checkpoint_that_a_reader_blocks_names_the_reader() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let reader = hold_lock(&dir, "BEGIN; SELECT count(*) FROM state_machine_kv");
+    let reader = hold_lock(
+        &dir,
+        address,
+        "BEGIN; SELECT count(*) FROM state_machine_kv",
+    );
     assert_eq!(put(address, "during").status, 200);
     let busy = send(address, "POST", "/admin/checkpoint", "");
     let code = busy.error_code();
@@ -257,7 +266,7 @@ fn a_node_starts_while_another_program_keeps_a_write_open() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, address, "BEGIN IMMEDIATE");
     node.signal(Signal::SIGKILL);
     node.end();
     let mut node = node_on(&dir).start();

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use common::client::{Client, eventually, put};
+use common::client::{Client, eventually, flush, put};
 use common::disk::{Disk, is_root, slow};
 use common::fixture::scratch;
 use common::has;
@@ -116,6 +116,7 @@ fn a_disk_that_hangs_in_reads_is_reported_without_any_write() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     put(address, "key", "value");
+    flush(address);
     let hung = slow(node.pid(), &[], "pread64", Duration::from_secs(600));
     let read = spawn(move || get(address, "/api/kv/key"));
     eventually("health tells of the read", || {
@@ -154,6 +155,7 @@ fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
     let mut node = node_on(&disk.path().join("data")).start();
     let address = node.ready();
     put(address, "key", "value");
+    flush(address);
     // The first read after a write also writes to that mapped file.
     assert_responds(address, &["/api/kv/key?consistency=stale"]);
     let frozen = disk.freeze();

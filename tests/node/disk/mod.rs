@@ -9,3 +9,4 @@ mod hung_disk;
 mod little_memory;
 mod own_files;
 mod sqlite_shell;
+mod write_buffer;

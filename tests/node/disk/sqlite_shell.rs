@@ -5,9 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use serde_json::json;
-
-use common::client::{eventually, put, send_request, until, value};
+use common::client::{eventually, flush, put, until, value};
 use common::fixture::scratch;
 use common::node::{get, node_on};
 use common::{finished, has};
@@ -60,12 +58,10 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         let address = node.ready();
         node.probe(address);
         put(address, "before", "v");
+        flush(address);
         let mut shell = Shell::open(&dir.join("state-machine.db"));
         shell.run(begin);
-        let waiting = std::thread::spawn(move || {
-            let body = json!({ "value": "v" });
-            send_request(address, "PUT", "/api/kv/during", Some(&body))
-        });
+        put(address, "during", "v");
         let health = until(
             || get(address, "/health"),
             |response| response.json()["checks"]["lock"]["message"].is_string(),
@@ -79,9 +75,6 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         let stale = get(address, "/api/kv/before?consistency=stale");
         assert_eq!(stale.status, 200, "{begin}: {stale:?}");
         shell.run("COMMIT");
-        // If the machine pauses, the write may time out.
-        let waited = waiting.join().unwrap();
-        assert!([200, 504].contains(&waited.status), "{begin}: {waited:?}");
         until(
             || get(address, "/health"),
             |response| response.status == 200,
@@ -111,6 +104,7 @@ fn an_operator_may_checkpoint_and_read_from_outside() {
     let count = || shell("SELECT count(*) FROM state_machine_kv");
     for rows in 1..=20 {
         put(address, &format!("key-{rows}"), "v");
+        flush(address);
         // The node's own checkpoint may be running.
         eventually("the shell empties the write-ahead log", || {
             shell("PRAGMA wal_checkpoint(TRUNCATE)") == "0|0|0\n" && wal() == 0
@@ -119,6 +113,7 @@ fn an_operator_may_checkpoint_and_read_from_outside() {
     }
     // The shell was not the last to close: the log and its index are still the node's.
     put(address, "last", "v");
+    flush(address);
     assert!(wal() > 0);
     node.stop().with(0);
     assert_eq!(shell("PRAGMA integrity_check"), "ok\n");

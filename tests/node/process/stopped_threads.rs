@@ -15,9 +15,10 @@ use nix::unistd::Pid;
 use serde_json::json;
 
 /// The threads with a single task. The signal thread is left out, because the test sends a signal.
-const THREADS: [&str; 6] = [
+const THREADS: [&str; 7] = [
     "apply",
     "checkpoint",
+    "flush",
     "log",
     "raft-log",
     "raft-log-file",

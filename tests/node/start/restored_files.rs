@@ -8,7 +8,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use common::client::{put, send_request, value};
+use common::client::{flush, put, send_request, value};
 use common::fixture::scratch;
 use common::node::{Ended, node_on};
 use common::operator::move_wal_away;
@@ -59,6 +59,7 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
         200
     );
     put(address, "0", "newest");
+    flush(address);
     node.signal(Signal::SIGKILL);
     node.end().killed();
     std::fs::rename(&older, &database).unwrap();
@@ -86,6 +87,7 @@ fn an_older_database_is_refused_whoever_has_reset_the_log() {
     for n in 0..KEYS {
         put(address, &format!("{n}"), "new");
     }
+    flush(address);
     let other = rusqlite::Connection::open(&database).unwrap();
     other
         .busy_timeout(std::time::Duration::from_secs(60))
@@ -96,6 +98,7 @@ fn an_older_database_is_refused_whoever_has_reset_the_log() {
     });
     drop(other);
     put(address, "other", "newest");
+    flush(address);
     node.signal(Signal::SIGKILL);
     node.end().killed();
     std::fs::rename(&older, &database).unwrap();
@@ -111,6 +114,7 @@ fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole(
     let mut node = node_on(&dir).start();
     let address = node.ready();
     put(address, "first", "old");
+    flush(address);
     let older = std::fs::read(&log).unwrap();
     for n in 0..KEYS {
         put(address, &format!("{n}"), "new");

@@ -18,7 +18,7 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
 
     let database = format!("{USUAL_DIR}/state-machine.db");
     host.ok(&format!(
-        "runuser -u aspen -- sqlite3 {database} 'DELETE FROM state_machine_kv'"
+        "aspenctl checkpoint; runuser -u aspen -- sqlite3 {database} 'DELETE FROM state_machine_kv'"
     ));
     assert!(node.ctl("repair").contains("/var/backups/aspen/"));
     node.assert_upgraded();

@@ -25,7 +25,7 @@ pub const STATE_MACHINE_REDB: &str = "state-machine.redb";
 /// The state machine, in SQLite.
 pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
 /// Records what the write-ahead log of the SQLite state machine must hold, so that a start notices if that
-/// log may have lost commits. A clean stop removes the file.
+/// log may have lost commits. A clean stop removes the file, once the database has every applied entry.
 const APPLIED_FILE: &str = "state-machine.db.applied";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";

@@ -32,7 +32,7 @@ use aspen_base::protocol::advice::MEMBER_FILE;
 use aspen_migration::datafile::reader::Source;
 use aspen_migration::migration::convert::{Conversion, Converted, IfExists, convert_with};
 use aspen_migration::migration::detect::raft_log::stored_log::StoredLog;
-use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::standalone::{SourceOverrides, require_flushed};
 use aspen_migration::migration::detect::summary::DataSummary;
 use aspen_migration::migration::history::{Record, RunInfo};
 use aspen_migration::migration::live;
@@ -244,6 +244,7 @@ fn copy_backup(
         run_info,
     };
     live::require_finished(request.source)?;
+    require_flushed(request.source)?;
     let overrides = SourceOverrides::read(request.source);
     verify_backup::warn_of(request.source, &overrides);
     convert_with(&request, &overrides, control).map_err(verify_backup::advise_for_backup)

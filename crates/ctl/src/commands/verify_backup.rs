@@ -22,7 +22,7 @@ use aspen_base::telemetry::Chain;
 use aspen_migration::datafile::reader::{LockedSource, Source};
 use aspen_migration::migration::MigrationError;
 use aspen_migration::migration::detect::messages::{corruption, report};
-use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::standalone::{SourceOverrides, require_flushed};
 use aspen_migration::redb::tables::FileRole;
 use aspen_migration::rows::backup_contents::Contents;
 use aspen_migration::rows::kind::FileKind;
@@ -250,7 +250,11 @@ pub(super) fn open(path: &Path) -> Result<Source, SourceError> {
 
 /// Prints what the Raft log beside `path` says about it.
 pub(super) fn warn_of(path: &Path, overrides: &SourceOverrides) {
-    for warning in report::of_overrides(path, overrides) {
+    let lacking = require_flushed(path).err().map(|error| error.to_string());
+    for warning in report::of_overrides(path, overrides)
+        .into_iter()
+        .chain(lacking)
+    {
         output::stderr_line(&format!("Warning: {warning}"));
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::engine_error::{Cause, EngineError};
 use aspen_base::fs::durable::DurableError;
-use aspen_base::fs::shell_quote;
+use aspen_base::fs::{names, shell_quote};
 use aspen_base::model::later_legacy;
 use aspen_base::model::raft_metadata::RecordError;
 use aspen_base::os::exit::Exit;
@@ -165,6 +165,15 @@ pub enum SourceError {
         /// The marker file that shows that the live migration is unfinished.
         marker: PathBuf,
     },
+    /// The source is to be used without its Raft log, but its node has not flushed its write buffer.
+    #[error(
+        "{} lacks the latest writes, which only the Raft log beside it has: its node is running, or was \
+         not stopped cleanly. Start the node if it is down, and stop it. If its cluster is lost, aspenctl \
+         new-cluster keeps these writes. Only to give them up: rm {}",
+        .0.display(),
+        shell_quote::path(&names::applied_file(.0))
+    )]
+    NotFlushed(PathBuf),
 }
 
 /// The longest redb leaf or SQLite row that can be sorted. The limit bounds memory, because the sort keeps
@@ -237,6 +246,7 @@ impl SourceError {
             | Self::Changed(path)
             | Self::LaterLegacy(path)
             | Self::SqliteForRedb(path)
+            | Self::NotFlushed(path)
             | Self::HotJournal { path, .. }
             | Self::BehindItsLog { path, .. }
             | Self::Read { path, .. }

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 pub(crate) struct RunState {
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
+    /// Set once the flusher runs. Until then, entries go to the state machine's file directly.
+    pub(super) has_flusher: AtomicBool,
     /// On an only voter, the indexes of the *resume entries* since the last write: the empty entries that
     /// openraft appends at each start. The last one belongs to this start. See `start::only_voter`.
     pub(super) resume_entries: OnceLock<RangeInclusive<u64>>,
@@ -21,6 +23,8 @@ pub(crate) struct RunState {
     pub(super) about_to_stop: AtomicBool,
     /// Set when the node stops: no operation is retried any longer.
     pub(super) stopping: AtomicBool,
+    /// Why the node cannot go on, if a flush has failed for good.
+    pub(super) failure: OnceLock<String>,
 }
 
 impl RunState {

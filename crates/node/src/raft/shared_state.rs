@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::RwLock;
+use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, timeout_at};
 
 use super::disk::health::{HealthChannel, Lock};
@@ -33,8 +33,10 @@ pub(crate) struct SharedState {
     space: EnospcRetry,
     pub(crate) health: HealthChannel,
     pub(crate) corruption: Arc<CorruptionState>,
-    /// Counts the batches of entries that are applied.
+    /// Counts the batches of entries that are applied, and the flushes.
     pub(crate) applying: WorkCounter,
+    /// Tells the flusher that the write buffer has entries.
+    pub(crate) buffered: Notify,
     /// Counts the read transactions that `read_batcher` runs.
     pub(crate) reading: WorkCounter,
     /// The waits for the disk and for commits, as `liveness::disk_stall` last measured them.
@@ -53,6 +55,7 @@ impl SharedState {
             health,
             corruption: Arc::default(),
             applying: WorkCounter::default(),
+            buffered: Notify::new(),
             reading: WorkCounter::default(),
             waits: Mutex::default(),
             adding_writes: AtomicU64::new(0),
@@ -125,7 +128,7 @@ impl SharedState {
     ) -> io::Result<T> {
         let exhausted_resource = |error: &StorageError| error.is_full().then(|| error.exhausted());
         // Other threads may wait at the same time, for the same reason or another.
-        let mut locked_since = None;
+        let mut was_locked = false;
         let result = loop {
             match self.space.retry(&mut work, exhausted_resource) {
                 Err(error) if self.run.stopping.load(Ordering::Relaxed) => break Err(error),
@@ -134,18 +137,23 @@ impl SharedState {
                         break Err(error);
                     };
                     // The retry needs no pause: `work` itself waits for the lock before it fails.
-                    let lock = Lock {
-                        since: *locked_since.get_or_insert_with(Instant::now),
-                        database: database.to_owned(),
-                        description: error.to_string(),
-                    };
-                    self.health.update(|health| health.lock = Some(lock));
+                    was_locked = true;
+                    self.health.update(|health| {
+                        health.lock = Some(Lock {
+                            since: health
+                                .lock
+                                .as_ref()
+                                .map_or_else(Instant::now, |it| it.since),
+                            database: database.to_owned(),
+                            description: error.to_string(),
+                        });
+                    });
                 }
                 done => break done,
             }
         };
         // After an error the node exits, and the lock may still be held. So the lock stays in the report.
-        if locked_since.is_some() && result.is_ok() {
+        if was_locked && result.is_ok() {
             self.health.update(|health| health.lock = None);
         }
         result.map_err(io::Error::other)

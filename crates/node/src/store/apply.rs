@@ -227,6 +227,14 @@ impl MetadataChange {
         })
     }
 
+    /// Whether `entry` changes no metadata but the position.
+    pub(super) fn is_only_position(entry: &Entry) -> bool {
+        !matches!(
+            entry.payload,
+            Payload::Membership(_) | Payload::Normal(Change::Name { .. } | Change::Level { .. })
+        )
+    }
+
     /// The position of the last entry.
     pub(super) fn last(&self) -> LogId {
         self.last

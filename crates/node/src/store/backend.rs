@@ -45,6 +45,10 @@ pub(super) trait StorageBackend: Send + Sync {
     fn wal(&self) -> Option<&dyn BackendWal> {
         None
     }
+    /// `None` for a backend without a write buffer.
+    fn buffer(&self) -> Option<&dyn BackendBuffer> {
+        None
+    }
     /// A flag that is set when the backend begins to close. Long operations watch it, and end early.
     fn closing(&self) -> &Arc<AtomicBool>;
     fn close(&self) -> Result<(), StorageError>;
@@ -67,11 +71,19 @@ pub(super) trait BackendFile {
 
 /// The operations of a backend that has a write-ahead log, which only SQLite has.
 pub(super) trait BackendWal {
-    fn finish_apply(&self);
     fn require_own_content(&self) -> Result<(), StorageError>;
     fn pause(&self) -> Duration;
     fn checkpoint(&self) -> Result<Checkpoint, StorageError>;
     fn checkpoint_if_due(&self) -> Result<(), StorageError>;
+}
+
+/// The operations of a backend that has a write buffer, which only SQLite has. The backend's reads see the
+/// buffer. Its views, snapshots and [`BackendFile`] do not.
+pub(super) trait BackendBuffer {
+    fn buffer_at_once(&self, entries: &[Entry]) -> Option<Vec<Effect>>;
+    fn buffer_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
+    fn has_buffered(&self) -> bool;
+    fn flush(&self) -> Result<(), StorageError>;
 }
 
 /// A read transaction over all data: every method sees the same commit.

@@ -85,6 +85,8 @@ pub(crate) struct Pages {
     pub(super) unused: u64,
     /// The pages in the write-ahead log.
     pub(super) in_wal: u64,
+    /// The most that the entries in the write buffer will take.
+    pub(super) buffered: u64,
     /// Set only for redb, which writes each changed page to a new place in its file: by how much the
     /// deletes since the last other write have grown the file. Later deletes reuse those pages.
     pub(super) spare: Option<u64>,
@@ -197,6 +199,7 @@ struct Measurement {
     /// The bytes that new writes can take while the node can still checkpoint, stop and start.
     room: u64,
     in_wal: u64,
+    buffered: u64,
     /// The most bytes of entries that the Raft log should keep.
     for_log: u64,
 }
@@ -247,6 +250,7 @@ impl Measurement {
             },
             room: usable.saturating_sub(pending + files.log_wal + floor(size)),
             in_wal: pages.in_wal,
+            buffered: pages.buffered,
             for_log: log_budget(free + files.copy, files.log, reserved, live),
         }
     }
@@ -303,6 +307,13 @@ struct Ledger {
     claimed: u64,
     /// The bytes claimed by writes that have finished since the latest measurement began.
     unmeasured: u64,
+}
+
+impl Ledger {
+    /// The bytes that finished writes may still take from the measured room.
+    fn outstanding(&self) -> u64 {
+        self.unmeasured + self.latest.map_or(0, |now| now.buffered)
+    }
 }
 
 /// Tracks the free space of a data directory's file system, and the claims of writes on that space.
@@ -395,7 +406,7 @@ impl SpaceAccount {
         let mut ledger = self.ledger.lock();
         let (mut bytes, mut writes) = (0, 0);
         for space_request in space_requests {
-            let taken = ledger.claimed + ledger.unmeasured + bytes;
+            let taken = ledger.claimed + ledger.outstanding() + bytes;
             match ledger
                 .latest
                 .and_then(|now| self.shortage(&now, *space_request, taken))
@@ -442,7 +453,7 @@ impl SpaceAccount {
     ) -> bool {
         let ledger = self.ledger.lock();
         let halves_left = space_requests.iter().map(|it| it.halves_left()).max();
-        let taken = ledger.unmeasured + unapplied;
+        let taken = ledger.outstanding() + unapplied;
         ledger
             .latest
             .is_none_or(|now| now.admits_replicated(halves_left.unwrap_or(0), taken))

@@ -27,6 +27,8 @@
 //!
 //! - [`open`] accepts only the result of [`migration::prepare`](aspen_migration::migration::prepare), so that data
 //!   which should have been migrated cannot be opened by mistake.
+//! - SQLite has a write buffer. Reads see the buffered entries, and whatever reads or syncs the whole file
+//!   flushes them first.
 //! - The state machine on disk may lag behind the Raft log, but is never torn: rows and `last_applied`
 //!   change in one transaction. Changes that a crash undoes are applied again from the log.
 //! - So the log may be purged only up to the entry that [`StateMachine::persist`] has returned.

@@ -80,3 +80,49 @@ impl<'a> Collector<'a> {
         self.page
     }
 }
+
+/// A page being filled with the rows of a file, and with newer changes that take their place.
+pub(super) struct Merger<'a, S, I> {
+    page: Collector<'a>,
+    /// The next change: a key, and its value or `None` if it was deleted.
+    change: Option<(S, Option<S>)>,
+    later_changes: I,
+}
+
+impl<'a, S, E, I> Merger<'a, S, I>
+where
+    S: AsRef<str>,
+    I: Iterator<Item = Result<(S, Option<S>), E>>,
+{
+    /// `changes` are in key order, from the [start](Collector::start) of `range` on.
+    pub(super) fn new(range: &'a Range, mut changes: I) -> Result<Self, E> {
+        Ok(Self {
+            page: Collector::new(range),
+            change: changes.next().transpose()?,
+            later_changes: changes,
+        })
+    }
+
+    /// Takes the file's next row, or `None` at its end. Offers the page all changes up to that row's key,
+    /// and then the row itself, unless a change has replaced or deleted it. Returns false when the scan
+    /// should stop.
+    pub(super) fn offer(&mut self, row: Option<(&str, &str)>) -> Result<bool, E> {
+        let is_due = |(key, _): &mut (S, _)| row.is_none_or(|row| key.as_ref() <= row.0);
+        while let Some((key, value)) = self.change.take_if(is_due) {
+            self.change = self.later_changes.next().transpose()?;
+            let key = key.as_ref();
+            let takes_more = match value {
+                Some(value) => self.page.offer(key, value.as_ref()),
+                None => key.starts_with(&self.page.range.prefix),
+            };
+            if !takes_more || row.is_some_and(|row| row.0 == key) {
+                return Ok(takes_more);
+            }
+        }
+        Ok(row.is_some_and(|(key, value)| self.page.offer(key, value)))
+    }
+
+    pub(super) fn finish(self) -> PairPage {
+        self.page.finish()
+    }
+}

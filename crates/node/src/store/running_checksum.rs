@@ -10,7 +10,7 @@ use aspen_base::model::checksum::{CHECKSUM, Coverage, RowChecksum, RowSum};
 use aspen_base::model::entry::Entry;
 use aspen_base::model::expiry::Expiry;
 use aspen_base::model::idempotency::IdempotencyRecord;
-use aspen_base::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
+use aspen_base::model::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, LogId, RecordError};
 use aspen_base::os::panics::assert_invariant;
 
 /// What the row checksum needs from a backend's open transaction, in addition to [`Rows`].
@@ -26,13 +26,24 @@ pub(super) fn commit<R: StoredRows>(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> Result<Vec<Effect>, R::Error> {
+    let position = entries.last().map(|last| last.log_id);
+    commit_with(rows, position, records, |rows| apply(rows, entries))
+}
+
+/// Like [`commit`], for `work` that makes the changes of the entries up to `position`.
+pub(super) fn commit_with<R: StoredRows, T>(
+    rows: &mut R,
+    position: Option<LogId>,
+    records: &ChangedRecords,
+    work: impl FnOnce(&mut Summed<'_, R>) -> Result<T, R::Error>,
+) -> Result<T, R::Error> {
     assert_invariant(
-        entries.is_empty() || records.iter().any(|(name, _)| *name == LAST_APPLIED),
+        position.is_none() || records.iter().any(|(name, _)| *name == LAST_APPLIED),
         "the position changes with the rows",
     );
     let mut checksum = stored(rows)?;
     let sum = &mut checksum.sum;
-    let effects = apply(&mut Summed { rows, sum }, entries)?;
+    let result = work(&mut Summed { rows, sum })?;
     for (name, record) in records {
         if RowSum::covers(name) {
             let old = rows.metadata(name)?.map(|old| RowSum::record(name, &old));
@@ -40,9 +51,9 @@ pub(super) fn commit<R: StoredRows>(
         }
         rows.set_metadata(name, record)?;
     }
-    checksum.position = entries.last().map(|last| last.log_id).or(checksum.position);
+    checksum.position = position.or(checksum.position);
     rows.set_metadata(CHECKSUM, &checksum.encode())?;
-    Ok(effects)
+    Ok(result)
 }
 
 /// A scrub's correction, after which the stored row checksum covers all rows and matches them.
@@ -79,7 +90,7 @@ fn stored<R: StoredRows>(rows: &mut R) -> Result<RowChecksum, R::Error> {
 }
 
 /// Wraps a backend's rows, and updates `sum` with every change to them.
-struct Summed<'a, R> {
+pub(super) struct Summed<'a, R> {
     rows: &'a mut R,
     sum: &'a mut RowSum,
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::backend::{BackendFile, BackendWal, StorageBackend};
+use super::backend::{BackendBuffer, BackendFile, BackendWal, StorageBackend};
 use super::disk_reserve::PageGauge;
 use super::live::{CatchUp, Layers, LiveState};
 use super::{
@@ -24,7 +24,7 @@ use aspen_migration::migration::live::LiveSource;
 use aspen_migration::redb::check::CommitChoice;
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
-/// call them at once, but only one thread at a time may call `apply_entries` or `install_snapshot`.
+/// call them at once, but only one thread at a time may apply or buffer entries, or install a snapshot.
 pub struct StateMachine {
     /// Set when the state machine is opened. During a live migration it is empty until the switch.
     backend: Arc<OnceLock<Arc<dyn StorageBackend>>>,
@@ -60,6 +60,10 @@ impl StateMachine {
 
     fn wal(&self) -> Option<&dyn BackendWal> {
         self.serving().ok()?.wal()
+    }
+
+    fn buffer(&self) -> Option<&dyn BackendBuffer> {
+        self.serving().ok()?.buffer()
     }
 
     /// Calls `on_layers` before the switch of a live migration, and `on_backend` otherwise. A read of the
@@ -133,8 +137,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads that
-    /// begin afterwards see the changes. Returns the [`Effect`] of each entry.
+    /// Flushes, and applies entries in their order, in one transaction that also updates `last_applied`.
+    /// Reads that begin afterwards see the changes. Returns the [`Effect`] of each entry.
     ///
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
@@ -150,13 +154,47 @@ impl StateMachine {
         )
     }
 
-    /// Does the work that can wait until the clients of an [`apply_entries`](Self::apply_entries) have their
-    /// responses. Call it before the next `apply_entries`.
+    /// Like [`apply_entries`](Self::apply_entries), but may leave the changes in a write buffer. Reads see
+    /// them there, and the file gets them with the next [`flush`](Self::flush). If the buffer is full, or
+    /// its last flush has failed, this call flushes first.
+    pub(crate) fn buffer_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        match self.buffer() {
+            Some(buffer) => buffer.buffer_entries(entries),
+            None => self.apply_entries(entries),
+        }
+    }
+
+    /// Like [`buffer_entries`](Self::buffer_entries), but does nothing and returns `None` unless that is
+    /// quick. Does not access the disk.
+    pub(crate) fn buffer_at_once(&self, entries: &[Entry]) -> Option<Vec<Effect>> {
+        self.buffer()?.buffer_at_once(entries)
+    }
+
+    /// Whether applied entries wait for a [`flush`](Self::flush). Does not access the disk.
+    pub(crate) fn has_buffered(&self) -> bool {
+        self.buffer().is_some_and(BackendBuffer::has_buffered)
+    }
+
+    /// Writes the entries that were buffered before the call to the file, in one transaction. Applying
+    /// continues meanwhile.
+    ///
+    /// # Errors
+    /// As [`apply_entries`](Self::apply_entries). The entries stay in the buffer.
+    pub(crate) fn flush(&self) -> Result<(), StorageError> {
+        self.buffer().map_or(Ok(()), BackendBuffer::flush)
+    }
+
+    /// Flushes for an operation that says which entry it has reached, and that must also work on a file
+    /// which takes no write. The node's own flush reports the error.
+    fn try_to_flush(&self) {
+        let _ = self.flush();
+    }
+
+    /// Does the work that can wait until the clients of a batch have their responses. Call it before the
+    /// next batch.
     pub(crate) fn finish_apply(&self) {
         if let Some(live) = self.migrating() {
             live.layers.read().iter().for_each(Layers::shorten_wal);
-        } else if let Some(wal) = self.wal() {
-            wal.finish_apply();
         }
     }
 
@@ -181,10 +219,12 @@ impl StateMachine {
         }
     }
 
-    /// Makes the entries that were applied before the call durable, and returns the last entry that is
-    /// certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to be
-    /// durable, which is always so for the memory backend and before the switch of a live migration.
+    /// Makes the entries that were applied before the call durable, unless they cannot be flushed, and
+    /// returns the last entry that is certainly durable. Applying continues meanwhile. Returns `None` if
+    /// no entry is known to be durable, which is always so for the memory backend and before the switch
+    /// of a live migration.
     pub(crate) fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        self.try_to_flush();
         self.file().map_or(Ok(None), BackendFile::persist)
     }
 
@@ -206,8 +246,9 @@ impl StateMachine {
     /// applied state of the snapshot.
     ///
     /// # Errors
-    /// When the disk fails or is full; the caller must then remove the file.
+    /// When the disk fails or is full, or the flush fails; the caller must then remove the file.
     pub(crate) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        self.flush()?;
         self.serving()?.write_snapshot(to)
     }
 
@@ -217,13 +258,14 @@ impl StateMachine {
     /// do not change the digests.
     ///
     /// # Errors
-    /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true or the state
+    /// When the flush fails or the file cannot be read; [`StorageError::Closed`] once `stop` is true or the state
     /// machine is closed.
     pub fn digest(
         &self,
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
+        self.flush()?;
         full_scan::digest(self.serving()?, stop, on_view_taken)
     }
 
@@ -257,6 +299,7 @@ impl StateMachine {
     /// # Errors
     /// As `digest`, and when the row checksum cannot be written.
     pub fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
+        self.try_to_flush();
         full_scan::scrub(self.serving()?, scrub, &|| self.pause())
     }
 
@@ -278,14 +321,17 @@ impl StateMachine {
         self.serving()?.install_verified_snapshot(from)
     }
 
-    /// Moves the write-ahead log into the database and truncates it; `None` for
-    /// a backend that has none.
+    /// Flushes, moves the write-ahead log into the database and truncates it; `None` for a backend that
+    /// has none.
     ///
     /// # Errors
     /// When the disk fails, or readers use the write-ahead log for too long.
     pub(crate) fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
         self.serving()?;
-        self.wal().map(BackendWal::checkpoint).transpose()
+        // The checkpoint runs in any case, because it may free the space that the flush needs.
+        let flushed = self.flush();
+        let checkpoint = self.wal().map(BackendWal::checkpoint).transpose()?;
+        flushed.map(|()| checkpoint)
     }
 
     /// Runs a checkpoint on the caller's thread, if one is due. For a caller that applies entries faster
@@ -335,7 +381,7 @@ impl StateMachine {
         Box::new(move || pages().unwrap_or_default())
     }
 
-    /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
+    /// Flushes, moves the write-ahead log, if there is one, into the database, and closes the file. Reads
     /// fail afterwards. The memory backend saves nothing, and still answers `get` and `scan`.
     ///
     /// # Errors

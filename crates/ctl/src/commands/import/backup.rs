@@ -13,7 +13,7 @@ use aspen_base::model::limits;
 use aspen_base::protocol::api::requests::Pair;
 use aspen_base::protocol::api::responses::KeyPage;
 use aspen_migration::datafile::reader::Source;
-use aspen_migration::migration::detect::standalone::SourceOverrides;
+use aspen_migration::migration::detect::standalone::{SourceOverrides, require_flushed};
 use aspen_migration::migration::live;
 use aspen_migration::rows::sink::StopScan;
 
@@ -31,6 +31,7 @@ impl ImportedBackup {
     pub(super) fn verify(path: &Path, name: &Path, prefix: &str) -> Result<Self, CtlError> {
         let path = verify_backup::resolve_path(path)?;
         live::require_finished(&path)?;
+        require_flushed(&path)?;
         let (verified, source) = verify_backup::examine_and_keep(&path)?;
         let mut expiries = source.expiries()?;
         expiries.retain(|key, _| key.starts_with(prefix));

@@ -28,7 +28,7 @@ pub(crate) use self::error::ConversionError;
 use self::error::ToolError;
 use self::output::Output;
 use super::detect::messages::report;
-use super::detect::standalone::SourceOverrides;
+use super::detect::standalone::{SourceOverrides, require_flushed};
 use crate::datafile::reader::identify;
 use crate::migration::convert::{Conversion, IfExists, checks, convert_dry_at, convert_with};
 use crate::migration::history::{Record, RunInfo};
@@ -176,6 +176,10 @@ fn convert_files(
     } else {
         lock_data_directories(source, target)?
     };
+    // A rollback has a stricter check of its own.
+    if !arguments.for_legacy {
+        require_flushed(source).map_err(MigrationError::from)?;
+    }
     let overrides = SourceOverrides::read(source);
     check_overrides(source, &overrides, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {

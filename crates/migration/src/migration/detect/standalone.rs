@@ -5,13 +5,18 @@ use std::path::{Path, PathBuf};
 
 use super::facts::contents::{ContentsReader, identity_in};
 use super::facts::data_files::{DataFiles, log_of};
-use super::raft_log::stored_log::{InvalidLogState, StoredLog};
+use super::raft_log::stored_log::{InvalidLogState, StoredLog, after};
 use super::rules::torn_commits;
-use crate::datafile::reader::legacy_node_ids;
+use crate::datafile::reader::{Source, legacy_node_ids};
+use crate::migration::MigrationError;
+use crate::raft_log::entries_in_wal;
 use crate::redb::check::CommitChoice;
+use crate::redb::tables::FileRole;
+use crate::rows::read_error::SourceError;
 use aspen_base::config::values::Backend;
 use aspen_base::fs::durable;
-use aspen_base::fs::names::{DataDir, is_among};
+use aspen_base::fs::names::{DataDir, applied_file, is_among};
+use aspen_base::model::entry::{Entry, Payload};
 
 /// Adjustments for reading or copying a state machine. Most come from the Raft log beside it. The default
 /// reads the last commit and changes nothing.
@@ -70,6 +75,32 @@ impl SourceOverrides {
             ..Self::default()
         }
     }
+}
+
+/// Fails if `state` is the database of a node that has not closed it, and the Raft log beside it has writes
+/// that the database lacks. Clients may have their acknowledgement. If a file cannot be read, the result is
+/// `Ok`: the database is all that is left of a node with a corrupt log.
+pub fn require_flushed(state: &Path) -> Result<(), SourceError> {
+    let dir = DataDir::new(durable::parent(state));
+    let is_left_open = is_among(state, &[dir.sqlite()]) && durable::exists(&applied_file(state));
+    if is_left_open && log_has_later_writes(state, &dir.raft_log()).unwrap_or(false) {
+        return Err(SourceError::NotFlushed(state.to_owned()));
+    }
+    Ok(())
+}
+
+fn log_has_later_writes(state: &Path, log: &Path) -> Result<bool, MigrationError> {
+    let metadata = Source::peek(state, FileRole::StateMachine)?.metadata()?;
+    let first = after(metadata.last_applied);
+    let stored = StoredLog::peek(log)?;
+    let mut has_writes = false;
+    let mut note = |entry: Entry| {
+        has_writes |= entry.log_id.index >= first && matches!(entry.payload, Payload::Normal(_));
+    };
+    stored.for_each_entry(first, &mut note)?;
+    let in_wal = entries_in_wal(log, &stored.records, stored.last).unwrap_or_default();
+    in_wal.into_iter().for_each(note);
+    Ok(has_writes)
 }
 
 /// The id of the node whose data is in `dir`, if a legacy node has run there.

@@ -295,9 +295,9 @@ failures! {
     /// Errors of a watch.
     WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt CorruptNode;
     /// Errors of a compaction.
-    CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull Storage DataCorrupt;
+    CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull StorageLocked Storage DataCorrupt;
     /// Errors of a scrub.
-    ScrubErrors = BadRequest Refused DiskFull Storage DataCorrupt;
+    ScrubErrors = BadRequest Refused DiskFull StorageLocked Storage DataCorrupt;
     /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed Forgotten
         DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
@@ -305,11 +305,11 @@ failures! {
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
         ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed Forgotten DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
-    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt CopyCorrupt CorruptNode;
+    StorageErrors = Busy NoLeader NotMember Timeout DiskFull StorageLocked Storage DataCorrupt CopyCorrupt CorruptNode;
     /// Errors of a digest.
-    DigestErrors = BadRequest NotThere Busy Storage DataCorrupt;
+    DigestErrors = BadRequest NotThere Busy DiskFull StorageLocked Storage DataCorrupt;
     /// Errors of a checkpoint.
-    CheckpointErrors = CheckpointBusy DiskFull Storage DataCorrupt;
+    CheckpointErrors = CheckpointBusy DiskFull StorageLocked Storage DataCorrupt;
     /// Errors of a removal of a member.
     RemoveMemberErrors = BadRequest NoSuchMember Refused NotYet NoLeader NotMember CommandUnconfirmed;
     /// Errors of adding or changing a member.

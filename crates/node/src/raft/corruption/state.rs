@@ -31,7 +31,7 @@ use aspen_migration::raft_log::{Log, LogError};
 use aspen_migration::rows::read_error::SourceError;
 
 /// Key in the log's metadata table: 8 bytes, little-endian. The value is the last applied index of a single
-/// node that could not apply the next entry. The node has confirmed no write after that index.
+/// node that could not flush, or apply the next entry. The node has confirmed no write after that index.
 const STOPPED_AT: &str = "stopped_at";
 
 #[derive(Default)]
@@ -95,6 +95,11 @@ impl CorruptionState {
     fn log_meets_backup(&self) -> Option<bool> {
         let start = self.start.get()?;
         Some(start.backups.meets(&start.log))
+    }
+
+    /// See [`STOPPED_AT`]; as it was at the start.
+    pub(crate) fn stopped_at(&self) -> Option<u64> {
+        self.start.get()?.stopped_at
     }
 
     pub(crate) fn history(&self) -> DamageHistory {
@@ -189,6 +194,11 @@ impl CorruptionState {
         let is_behind = |now: &Option<Damage>| now.as_ref().is_some_and(|it| it.blocks_writes);
         // The sender is `self.now`, so the channel stays open.
         let _ = self.subscribe().wait_for(is_behind).await;
+    }
+
+    pub(crate) async fn until_intact(&self) {
+        // The sender is `self.now`, so the channel stays open.
+        let _ = self.subscribe().wait_for(Option::is_none).await;
     }
 
     /// The entries after `applied` are skipped from now on, because of `cause`.

@@ -164,6 +164,7 @@ impl Node {
     pub(super) fn request_error(&self, operation: Operation, error: StorageError) -> RequestError {
         match error {
             full if full.is_full() => RequestError::DiskFull(full.to_string()),
+            StorageError::Locked { .. } => RequestError::Locked(error.to_string()),
             StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
             error => report_storage_failure(operation, self.0.context.space.dir(), error),
         }

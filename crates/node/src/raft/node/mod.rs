@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub(crate) use self::status::RaftStatus;
 use super::context::Context;
@@ -61,10 +61,10 @@ use super::snapshot::receive::Receiver;
 use super::start::consensus::{self, OpenedLog, Startup, open_log};
 use super::start_error::StartError;
 use super::storage::digest_at_index::WholeRead;
-use super::storage::log_compaction;
 use super::storage::log_storage::LogStore;
 use super::storage::state_machine::{LastGiven, RaftAdapter};
-use super::timing::{LONG_HANG, TOO_SLOW};
+use super::storage::{flusher, log_compaction};
+use super::timing::{LOCK_TIME, LONG_HANG, TOO_SLOW};
 use super::ttl::expire_keys;
 use super::ttl::timers::ExpiryTimers;
 use super::types::to_log_id;
@@ -98,7 +98,7 @@ struct RunningNode {
     /// Set if `restore` or `new-cluster` bootstrapped this cluster from the data of another cluster.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
-    maintenance_tasks: [AbortHandle; 8],
+    maintenance_tasks: [AbortHandle; 9],
     lag: OwnLag,
     backup_reach: Arc<BackupReach>,
     /// Answers the requests of other members, and holds the parts that those requests need.
@@ -160,6 +160,7 @@ impl Node {
         let adapter = raft_adapter(dir, &store, &state_machine, &shared, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let last_given = Arc::clone(&adapter.last_given);
+        let flush_worker = Worker::start("flush")?;
         let files = SnapshotFiles::new(&state_machine, &shared, dir.copy_path()).into();
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
@@ -213,7 +214,13 @@ impl Node {
         Ok(Self(Arc::new(RunningNode {
             stall_monitor: disk_stall::watch(&router, vote_lease),
             change_reporter: report_changes::start(&context),
-            maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&last_given)),
+            maintenance_tasks: start_maintenance(
+                &service,
+                &options,
+                &lag,
+                flush_worker,
+                Arc::clone(&last_given),
+            ),
             last_given,
             reads: Reads::start(&router, options.readers),
             options,
@@ -265,7 +272,7 @@ impl Node {
     /// takes about as much space in the data directory as the state machine.
     ///
     /// # Errors
-    /// When this node is not an active member, the state machine fails or the disk is full.
+    /// When this node is not an active member, the state machine fails or stays locked, or the disk is full.
     pub(crate) async fn make_backup(&self) -> Result<BackupFile, RequestError> {
         // The data of a node that is not an active member may be empty or outdated. Refuse the
         // backup, because an operator would mistake it for the newest good one.
@@ -273,7 +280,15 @@ impl Node {
             return Err(RequestError::NoMember(reason));
         }
         self.require_servable(Consistency::Stale)?;
-        let copy = self.0.snapshot_files.make_backup().await;
+        let deadline = Instant::now() + LOCK_TIME;
+        let copy = loop {
+            match self.0.snapshot_files.make_backup().await {
+                // The backup needs a flush, and waits for a lock as long as a write does. Each attempt
+                // waits a moment itself.
+                Err(StorageError::Locked { .. }) if Instant::now() < deadline => {}
+                copy => break copy,
+            }
+        };
         let copy = copy.map_err(|error| self.request_error(Operation::Backup, error))?;
         let index = copy.applied.last_applied.map(|id| id.index);
         self.0.backup_reach.note_made(index);
@@ -365,6 +380,9 @@ impl Node {
             let fatal = metrics.borrow_watched().running_state.clone().err();
             if let Some(fatal) = fatal {
                 return fatal.to_string();
+            }
+            if let Some(failure) = self.0.context.shared.run.failure.get() {
+                return failure.clone();
             }
             // If openraft panics, the metrics show no error. Only their closed channel reveals it.
             if let Ok(Err(_)) = timeout(Duration::ZERO, metrics.changed()).await {
@@ -458,11 +476,13 @@ fn start_maintenance(
     service: &Service,
     options: &Options,
     lag: &OwnLag,
+    flush_worker: Worker,
     last_given: LastGiven,
-) -> [AbortHandle; 8] {
+) -> [AbortHandle; 9] {
     let context = &service.router.context;
     let backups = &service.comparison.digests().scrubber.backups;
     [
+        flusher::start(context, flush_worker, Arc::clone(&last_given)),
         watcher::start(&service.router),
         log_compaction::start(context, options.log_keep, &service.snapshot_files, backups),
         periodic_comparison::start(context, &service.comparison, options.compare),

@@ -186,7 +186,7 @@ fn warn_of_missing_log(path: &Path, position: LogId) {
         ASPEN_PATH = %path.display(),
         ASPEN_LAST_APPLIED = position.index,
         "There is no Raft log {}: a new one begins after {position}. Votes that this node \
-         gave before are forgotten",
+         gave before are forgotten, and unless it was stopped cleanly, its last writes may be missing",
         path.display()
     );
 }

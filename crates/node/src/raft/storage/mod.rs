@@ -6,6 +6,7 @@
 //!
 //! - `log_storage`: openraft's log trait.
 //! - `state_machine`: openraft's state machine trait; applies entries, and builds and installs snapshots.
+//! - `flusher`: decides when the state machine's write buffer is flushed.
 //! - `read_entries`: reads entries without blocking the event loop.
 //! - `read_ahead`: bounds the memory of committed entries that wait to be applied.
 //! - `log_compaction`: decides when the log is purged, and how far.
@@ -18,6 +19,7 @@
 //! - An entry is purged only when the state machine holds it durably.
 
 pub(crate) mod digest_at_index;
+pub(crate) mod flusher;
 pub(crate) mod log_compaction;
 pub(crate) mod log_storage;
 pub(crate) mod purge_floor;

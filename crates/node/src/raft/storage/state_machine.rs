@@ -10,8 +10,9 @@
 //! committed it may consist of other nodes. Without this rule, the state machine could be ahead of
 //! the log after a crash, and the next start would refuse it.
 //!
-//! Entries are applied by a thread of their own, which may wait for the disk or for a
-//! lock; see `shared_state`. Reads go on meanwhile.
+//! Entries go into the state machine's write buffer, which `flusher` empties. A batch that needs the disk
+//! is applied by a thread of its own, which may wait for the disk or for a lock; see `shared_state`. Reads
+//! go on meanwhile.
 //!
 //! If corruption keeps an entry from being applied, it and all later ones are skipped, so that the node
 //! still votes and stores entries. A repair then applies them from the log.
@@ -151,7 +152,14 @@ impl RaftAdapter {
     pub(crate) async fn replay(&mut self) -> io::Result<()> {
         self.restart_history_and_timers().await?;
         *self.last_given.lock().await = self.state_machine.applied().last_applied;
+        if let Some(stopped_at) = self.shared.corruption.stopped_at() {
+            self.replay_before(stopped_at + 1).await?;
+        }
         let end = self.log.committed().map_or(0, |last| last.index + 1);
+        self.replay_before(end).await
+    }
+
+    async fn replay_before(&mut self, end: u64) -> io::Result<()> {
         loop {
             let applied = self.state_machine.applied();
             let next = applied.last_applied.map_or(0, |last| last.index + 1);
@@ -201,7 +209,6 @@ impl RaftAdapter {
                 payload: Payload::Blank,
             }];
             shared.retry_while_blocked(|| machine.apply_entries(&blank))?;
-            machine.finish_apply();
             shared.retry_while_blocked(|| machine.persist())
         })
         .await?;
@@ -233,8 +240,8 @@ impl RaftAdapter {
         Ok(())
     }
 
-    /// Applies `entries` in one transaction, and returns their outcomes; `None` if corruption makes the
-    /// node skip them.
+    /// Applies all `entries` at once, and returns their outcomes; `None` if corruption makes the node skip
+    /// them.
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Option<Vec<Outcome>>> {
         debug_assert!(
             entries.is_sorted_by(|a, b| a.log_id.index < b.log_id.index),
@@ -255,26 +262,13 @@ impl RaftAdapter {
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let (machine, shared) = (Arc::clone(&self.state_machine), Arc::clone(&self.shared));
-        let machine_to_finish = Arc::clone(&machine);
         let durable = *self.durable.borrow();
         assert_invariant(
             durable.is_none_or(|next| entries.last().is_none_or(|last| last.log_id.index < next)),
             "the state machine never gets ahead of the durable log",
         );
-        // From here on, only the disk, a lock or the worker thread can delay the entries.
-        let _under_way = shared.applying.begin();
-        let applying = self.worker.run(
-            move || {
-                (
-                    shared.unless_corrupt(|| machine.apply_entries(&entries)),
-                    entries,
-                )
-            },
-            move || machine_to_finish.finish_apply(),
-        );
-        let (effects, entries) = applying.await.map_err(io::Error::other)?;
-        let effects = match effects? {
+        let (effects, entries) = self.apply_now(entries).await?;
+        let effects = match effects {
             Ok(effects) => effects,
             Err(cause) => {
                 let applied = self.state_machine.applied().last_applied;
@@ -291,6 +285,47 @@ impl RaftAdapter {
         Ok(Some(
             effects.into_iter().map(|effect| effect.outcome).collect(),
         ))
+    }
+
+    /// Returns the effects or the cause of a corruption, and `entries`. Only the disk, a lock or the worker
+    /// thread can delay the entries here.
+    async fn apply_now(
+        &self,
+        entries: Vec<Entry>,
+    ) -> io::Result<(Result<Vec<Effect>, String>, Vec<Entry>)> {
+        let _under_way = self.shared.applying.begin();
+        let may_buffer = self.may_buffer(&entries);
+        let (effects, entries) =
+            if may_buffer && let Some(effects) = self.state_machine.buffer_at_once(&entries) {
+                (Ok(effects), entries)
+            } else {
+                let apply = if may_buffer {
+                    StateMachine::buffer_entries
+                } else {
+                    StateMachine::apply_entries
+                };
+                let (machine, shared) = (Arc::clone(&self.state_machine), Arc::clone(&self.shared));
+                let machine_to_finish = Arc::clone(&machine);
+                let applying = self.worker.run(
+                    move || (shared.unless_corrupt(|| apply(&machine, &entries)), entries),
+                    move || machine_to_finish.finish_apply(),
+                );
+                let (effects, entries) = applying.await.map_err(io::Error::other)?;
+                (effects?, entries)
+            };
+        if self.state_machine.has_buffered() {
+            self.shared.buffered.notify_one();
+        }
+        Ok((effects, entries))
+    }
+
+    /// A corrupt node acknowledges only what its file takes. But what a single node had acknowledged before
+    /// a flush found the corruption goes back into the buffer at a start, so that it can go on serving reads.
+    fn may_buffer(&self, entries: &[Entry]) -> bool {
+        let corruption = &self.shared.corruption;
+        let has_flusher = self.shared.run.has_flusher.load(Ordering::Relaxed);
+        let last = entries.last().map(|last| last.log_id.index);
+        (has_flusher && corruption.now().is_none()) || last <= corruption.stopped_at()
     }
 
     /// Tells timers and watchers what applied entries have changed.

@@ -18,7 +18,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use crate::store::apply::{self, Rows};
 use crate::store::eviction::Recollection;
-use crate::store::pagination::{self, Collector};
+use crate::store::pagination::{self, Collector, Merger};
 use crate::store::sqlite::pool::Pool;
 use crate::store::sqlite::read::{GET, in_read_transaction, last_applied, recall};
 use crate::store::sqlite::statements::Statements;
@@ -222,34 +222,16 @@ fn scan(
     };
     let sql = "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key";
     let mut select = changes.prepare_cached(sql)?;
-    let mut changes = select.query_map([&first], |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let mut change: Option<(String, Option<String>)> = changes.next().transpose()?;
-    let mut page = Collector::new(range);
-    // Takes the source's next pair, or `None` at the end of the source. Offers the page all changes up to
-    // that pair's key, and then the pair itself, unless a change has replaced or deleted it. Returns
-    // whether the page takes more pairs.
-    let mut offer = |old: Option<(&str, &str)>| -> rusqlite::Result<bool> {
-        while let Some((key, value)) = change.take_if(|new| old.is_none_or(|old| *new.0 <= *old.0))
-        {
-            change = changes.next().transpose()?;
-            let takes_more = match value {
-                Some(value) => page.offer(&key, &value),
-                None => key.starts_with(&range.prefix),
-            };
-            if !takes_more || old.is_some_and(|old| old.0 == key) {
-                return Ok(takes_more);
-            }
-        }
-        Ok(old.is_some_and(|(key, value)| page.offer(key, value)))
-    };
+    let changes = select.query_map([&first], |row| Ok((row.get::<_, String>(0)?, row.get(1)?)))?;
+    let mut page = Merger::new(range, changes)?;
     let mut takes_more = Ok(true);
     let scanned = source.scan(&first, &mut |key, value| {
-        takes_more = offer(Some((key, value)));
+        takes_more = page.offer(Some((key, value)));
         StopScan::when(!matches!(takes_more, Ok(true)))
     });
     scanned.map_err(|error| source.locate(error, &first, &range.prefix))?;
     if takes_more? {
-        offer(None)?;
+        page.offer(None)?;
     }
     Ok(page.finish())
 }

@@ -175,12 +175,9 @@ impl LiveState {
         replayer.catch_up(goal.applied.last_applied, |entries, _| {
             copy.counts
                 .add(entries, &copy.backend.apply_entries(entries)?);
-            if let Some(wal) = copy.backend.wal() {
-                wal.finish_apply();
-                // Clients wait during the last round, so it runs no checkpoint.
-                if !is_last {
-                    wal.checkpoint_if_due()?;
-                }
+            // Clients wait during the last round, so it runs no checkpoint.
+            if let Some(wal) = copy.backend.wal().filter(|_| !is_last) {
+                wal.checkpoint_if_due()?;
             }
             let (done, all) = (copy.counts.work, self.served.lock().work);
             self.write_throttle

@@ -475,6 +475,7 @@ impl backend::BackendFile for RedbBackend {
     fn page_gauge(&self) -> PageGauge {
         let spare = Arc::clone(&self.spare);
         Box::new(move || Pages {
+            buffered: 0,
             spare: Some(spare.load(Ordering::Relaxed)),
             ..Pages::default()
         })

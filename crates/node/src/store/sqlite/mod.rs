@@ -6,6 +6,7 @@
 //! Other programs, such as the `sqlite3` shell, may use the database while the node runs, and several
 //! submodules deal with what those programs can do.
 //!
+//! - `buffer`: holds the changes of the latest entries until they are flushed to the database.
 //! - `write`, `statements`: the connection that applies entries, and its SQL.
 //! - `pool`, `read`: the read connections, and their queries.
 //! - `read_view`: reads all data in one transaction, for a digest or a scrub.
@@ -25,8 +26,8 @@
 //! - The file's locks are POSIX locks: closing *any* descriptor of the file in this process drops
 //!   them. While a connection is open, only SQLite and [`SqliteWriter`] open
 //!   the database, and the writer's descriptor outlives the connections.
-//! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
-//!   `writer`, the pool's.
+//! - A thread that takes several locks takes them in this order: the buffer's `turn`, `snapshots`,
+//!   `checkpointer`, `writer`, the pool's.
 //! - No read, write or copy uses a page whose checksum is wrong: see `failed_pages`.
 //! - If the write-ahead log may have lost commits, all rows are checked before any is used: see
 //!   `applied_file`.
@@ -35,6 +36,7 @@
 //!   before it resets the write-ahead log.
 
 mod applied_file;
+mod buffer;
 mod checkpoint;
 mod copy;
 mod detect_overwrite;
@@ -60,16 +62,16 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use self::applied_file::{AppliedFile, AppliedMark};
+use self::buffer::{Changes, WriteBuffer};
 use self::checkpoint::Checkpointer;
 use self::failed_pages::RowCheck;
 use self::pool::Pool;
 use self::statements::Statements;
 use self::wal_monitor::WalMonitor;
-use self::write::{SqliteWriter, apply_rows};
-use super::apply::MetadataChange;
+use self::write::SqliteWriter;
 use super::backend::FullScan;
 use super::compaction::ReadLog;
-use super::disk_reserve::{self, PageGauge};
+use super::disk_reserve::{self, PageGauge, Pages};
 use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StorageError,
@@ -102,7 +104,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// How long `require_own_content` waits for the writer's lock before it skips its check.
 const WRITER_WAIT: Duration = Duration::from_millis(100);
 
-/// An open database. Dropping it closes the database and ends the thread that checkpoints.
+/// An open database. Dropping it closes the database and ends the thread that checkpoints, but does not
+/// flush the buffer.
 pub(super) struct SqliteBackend {
     database: Arc<SharedDatabase>,
     checkpoint_thread: Mutex<Option<JoinHandle<()>>>,
@@ -115,6 +118,8 @@ struct SharedDatabase {
     writer: FairMutex<Option<SqliteWriter>>,
     checkpointer: FairMutex<Option<Checkpointer>>,
     pool: Pool,
+    buffer: Arc<WriteBuffer>,
+    /// What the database has applied, without the buffer.
     applied: RwLock<Applied>,
     applied_file: AppliedFile,
     /// A copy of the writer's field of the same name, for callers that must not wait for the writer's
@@ -156,6 +161,7 @@ impl SqliteBackend {
             writer: FairMutex::new(Some(writer)),
             checkpointer: FairMutex::new(Some(checkpointer)),
             pool,
+            buffer: Arc::default(),
             applied: RwLock::new(applied),
             applied_file,
             snapshots: RecursiveRwLock::new(()),
@@ -190,7 +196,7 @@ impl SharedDatabase {
         then: impl FnOnce(&mut Applied),
     ) -> Result<T, StorageError> {
         assert_may_wait();
-        let (result, _writer) = self.on_intact_pages(|| {
+        let (result, writer) = self.on_intact_pages(|| {
             let writer = self.writer.lock();
             let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
             let last_applied = self.applied.read().last_applied;
@@ -205,6 +211,7 @@ impl SharedDatabase {
         then(&mut self.applied.write());
         let applied = self.applied.read().last_applied;
         self.applied_file.record_commit(applied);
+        writer.iter().for_each(SqliteWriter::prime_read_mark);
         Ok(result)
     }
 
@@ -313,7 +320,12 @@ impl SharedDatabase {
             .map_err(|(_, source)| self.failed("close", source));
         drop((database, direct, expected));
         if had_wal && !durable::exists(&wal) {
-            self.applied_file.remove_unless_check_is_needed();
+            let applied = self.applied.read().last_applied;
+            self.applied_file.record_complete_database(applied);
+            // The file also tells other programs that the database may lack acknowledged writes.
+            if self.buffer.last().is_none() {
+                self.applied_file.remove_unless_check_is_needed();
+            }
         }
         file_check.and(closed)
     }
@@ -325,38 +337,41 @@ impl backend::StorageBackend for SqliteBackend {
     }
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
+        let buffered = self.database.buffer.copy(|it| it.for_query(query));
         self.database
-            .read(|connection| read::run(connection, query))
+            .read(|connection| read::run(connection, query, &buffered))
     }
 
     fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        let query = Query::Page(range);
+        let buffered = self.database.buffer.copy(|it| it.for_query(query));
         self.database
-            .read(|connection| read::keys(connection, range))
+            .read(|connection| read::keys(connection, range, &buffered))
     }
 
     fn recall(&self, key: &str, after: u64) -> Result<Recollection, StorageError> {
-        self.database
-            .read(|connection| read::recall(connection, key, after))
+        let database = &self.database;
+        let buffered = database.buffer.copy(|it| it.for_recall(key, after));
+        let stored = database.read(|connection| read::recall(connection, key, after))?;
+        Ok(buffered.update_recollection(stored, key, after))
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {
-        self.database.read(sqlite::expiry::read_all)
+        let buffered = self.database.buffer.copy(Changes::of_keys);
+        self.database
+            .read(|connection| read::expiries(connection, &buffered))
     }
 
     fn applied(&self) -> Applied {
-        self.database.applied.read().clone()
+        // The buffer comes first, or a flush in between would hide its entries.
+        let buffered = self.database.buffer.last();
+        let mut applied = self.database.applied.read().clone();
+        applied.last_applied = applied.last_applied.max(buffered);
+        applied
     }
 
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
-        let database = &self.database;
-        let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
-            return Ok(Vec::new());
-        };
-        let records = metadata_change.records()?;
-        database.write(
-            |connection| apply_rows(connection, entries, &records),
-            |applied| metadata_change.update(applied),
-        )
+        self.database.apply_directly(entries)
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
@@ -368,7 +383,7 @@ impl backend::StorageBackend for SqliteBackend {
     }
 
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        self.database.install(from)
+        self.database.install_and_discard_buffer(from)
     }
 
     fn file(&self) -> Option<&dyn backend::BackendFile> {
@@ -379,11 +394,25 @@ impl backend::StorageBackend for SqliteBackend {
         Some(self)
     }
 
+    fn buffer(&self) -> Option<&dyn backend::BackendBuffer> {
+        Some(self)
+    }
+
     fn closing(&self) -> &Arc<AtomicBool> {
         &self.database.stop
     }
 
     fn close(&self) -> Result<(), StorageError> {
+        // Set first, so that the flush does not wait for a check of all rows.
+        self.database.stop.store(true, Ordering::Relaxed);
+        if let Err(error) = self.database.flush() {
+            tracing::warn!(
+                target: "aspen::store::sqlite",
+                "This stop is not clean. The latest writes are only in the Raft log, and the next \
+                 start applies them: {}",
+                Chain(&error)
+            );
+        }
         let thread = self.checkpoint_thread.lock().take();
         self.database.close_and_join(thread)
     }
@@ -441,18 +470,34 @@ impl backend::BackendFile for SqliteBackend {
 
     fn page_gauge(&self) -> PageGauge {
         let wal_monitor = Arc::clone(&self.database.wal_monitor);
-        Box::new(move || wal_monitor.pages())
+        let buffer = Arc::clone(&self.database.buffer);
+        Box::new(move || Pages {
+            // This comes first, or a flush in between would be missed.
+            buffered: buffer.space(),
+            ..wal_monitor.pages()
+        })
+    }
+}
+
+impl backend::BackendBuffer for SqliteBackend {
+    fn buffer_at_once(&self, entries: &[Entry]) -> Option<Vec<Effect>> {
+        self.database.buffer_at_once(entries)
+    }
+
+    fn buffer_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        self.database.buffer_entries(entries)
+    }
+
+    fn has_buffered(&self) -> bool {
+        self.database.buffer.last().is_some()
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        self.database.flush()
     }
 }
 
 impl backend::BackendWal for SqliteBackend {
-    fn finish_apply(&self) {
-        assert_may_wait();
-        if let Some(writer) = self.database.writer.lock().as_ref() {
-            writer.prime_read_mark();
-        }
-    }
-
     fn require_own_content(&self) -> Result<(), StorageError> {
         assert_may_wait();
         // If the writer stays locked, skip the check: the writer repeats it in every transaction.

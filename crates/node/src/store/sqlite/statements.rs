@@ -3,7 +3,7 @@
 use rusqlite::types::Type;
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _};
 
-use super::read::index_and_record;
+use super::read::{index_and_record, newest_record};
 use crate::store::apply::Rows;
 use crate::store::eviction::evicts;
 use crate::store::running_checksum::StoredRows;
@@ -102,10 +102,7 @@ impl Rows for Statements<'_> {
     }
 
     fn newest(&mut self) -> rusqlite::Result<Option<IdempotencyRecord>> {
-        let sql = "SELECT log_index, record FROM aspen_idempotency ORDER BY log_index DESC LIMIT 1";
-        let mut select = self.connection.prepare_cached(sql)?;
-        let newest = select.query_row([], index_and_record).optional()?;
-        Ok(newest.map(|(_, record)| record))
+        newest_record(self.connection)
     }
 
     fn insert_record(
@@ -124,6 +121,8 @@ impl Rows for Statements<'_> {
     }
 
     fn evict_records(&mut self, newest: &IdempotencyRecord) -> rusqlite::Result<RowSum> {
+        // This creates the table if it is missing.
+        self.idempotent()?;
         let prepare = |sql| self.connection.prepare_cached(sql);
         let mut select =
             prepare("SELECT log_index, record, key FROM aspen_idempotency ORDER BY log_index")?;

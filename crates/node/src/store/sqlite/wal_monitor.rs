@@ -73,7 +73,7 @@ impl WalMonitor {
             all: u64::from(all) * self.page_bytes(),
             unused: u64::from(unused) * self.page_bytes(),
             in_wal: self.bytes(),
-            spare: None,
+            ..Pages::default()
         }
     }
 

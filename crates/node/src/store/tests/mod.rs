@@ -7,7 +7,7 @@ mod digest;
 mod faults;
 mod idempotency;
 mod live;
-mod model;
+pub(super) mod model;
 mod page_checksums;
 mod rollback_journals;
 mod salvage;

@@ -32,9 +32,9 @@ struct Once {
 }
 
 /// Few keys, so that they meet; some beyond ASCII, one empty.
-const KEYS: &[&str] = &["", "a", "aa", "ab", "\u{e9}", "\u{10FFFF}", "z\0"];
+pub(in crate::store) const KEYS: &[&str] = &["", "a", "aa", "ab", "\u{e9}", "\u{10FFFF}", "z\0"];
 
-fn key() -> impl Strategy<Value = String> {
+pub(in crate::store) fn key() -> impl Strategy<Value = String> {
     prop::sample::select(KEYS).prop_map(str::to_owned)
 }
 
@@ -46,7 +46,7 @@ fn value() -> impl Strategy<Value = String> {
     ]
 }
 
-fn request() -> impl Strategy<Value = Request> {
+pub(in crate::store) fn request() -> impl Strategy<Value = Request> {
     let once = ("[a-g]{1,2}", change()).prop_map(|(key, change)| {
         Request::Idempotent(Box::new(Idempotent::new(key, change).unwrap()))
     });

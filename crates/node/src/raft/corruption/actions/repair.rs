@@ -289,9 +289,7 @@ fn catch_up(context: &Context, last_given: Option<LogId>) -> io::Result<()> {
     let mut apply_the_rest = || -> Result<_, StorageError> {
         replayer.catch_up(last_given, |entries, _| {
             machine.checkpoint_if_due()?;
-            machine.apply_entries(entries)?;
-            machine.finish_apply();
-            Ok(())
+            machine.apply_entries(entries).map(drop)
         })?;
         machine.persist()?;
         machine.expiries()
