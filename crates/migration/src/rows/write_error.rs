@@ -26,6 +26,9 @@ pub enum TargetError {
         /// The backend's reason.
         source: Cause,
     },
+    /// Another program has locked the temporary file, because it makes the same copy.
+    #[error("{} is in use by another process; wait for it to finish", .0.display())]
+    InUse(PathBuf),
     /// The copy cannot be opened the way a node opens it.
     #[error(transparent)]
     Open(EngineError),
@@ -110,6 +113,7 @@ impl TargetError {
             Self::Open(error) => error.exit,
             Self::Stopped => Exit::Ok,
             Self::Engine { .. } => Exit::Io,
+            Self::InUse(_) => Exit::TemporaryFailure,
             _ => Exit::Data,
         }
     }

@@ -35,6 +35,7 @@ macro_rules! functions {
         ) -> Result<T, TargetError> {
             work().map_err(|error| match $newest(error) {
                 ::redb::Error::Corrupted(defect) => TargetError::corrupt(path, defect),
+                ::redb::Error::DatabaseAlreadyOpen => TargetError::InUse(path.to_owned()),
                 source => TargetError::Engine {
                     operation,
                     path: path.to_owned(),
