@@ -254,7 +254,7 @@ fn opentofu_leaves_the_token_in_no_file() {
 
 #[test(slow)]
 fn opentofu_locks_and_unlocks_while_the_leader_fails() {
-    let Some(site) = Site::with_tool("tofu") else {
+    let Some(site) = Site::with_tool("tofu").filter(|_| common::has(&["strace"])) else {
         return;
     };
     let mut cluster = cluster_for_failovers();

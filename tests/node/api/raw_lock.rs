@@ -1,9 +1,11 @@
 //! `/api/raw/KEY?lock=true`, with the requests that OpenTofu and Terraform send.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use common::client::{eventually, put, send_request, until, value};
 use common::cluster::Cluster;
+use common::disk::slow;
 use common::fixture::quick_scratch;
 use common::node::{Response, node_on};
 use serde_json::json;
@@ -193,10 +195,13 @@ pub(super) fn while_the_leader_hangs<T: Send>(
     );
     put(leader, "applied", "");
     let before = value(follower, key);
-    // The leader responds only after it has applied the write, which this lock prevents.
-    let database = rusqlite::Connection::open(cluster.data(LEADER).join("state-machine.db"));
-    let database = database.unwrap();
-    database.execute_batch("BEGIN IMMEDIATE").unwrap();
+    // The others commit the write. The leader responds only after it has synced its own log.
+    let hung = slow(
+        cluster.pid(LEADER),
+        &["raft-log"],
+        "fdatasync",
+        Duration::from_secs(600),
+    );
     let result = std::thread::scope(|scope| {
         let request = scope.spawn(request);
         eventually("the write on the follower", || {
@@ -206,14 +211,17 @@ pub(super) fn while_the_leader_hangs<T: Send>(
         cluster.pause(LEADER);
         request.join().unwrap()
     });
+    drop(hung);
     cluster.kill(LEADER);
-    drop(database);
     cluster.start(LEADER);
     result
 }
 
 #[test(slow)]
 fn a_lock_and_an_unlock_happen_once_if_the_leader_hangs_before_it_responds() {
+    if !common::has(&["strace"]) {
+        return;
+    }
     let mut cluster = cluster_for_failovers();
     let (follower, other) = (cluster.address(FOLLOWER), cluster.address(3));
     let [a, b] = [run("a"), run("b")];

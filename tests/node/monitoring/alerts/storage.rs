@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use common::client::flush;
 use common::corruption::{KEY, fill, zero_page};
 use common::disk::{is_root, slow};
 use rusqlite::Connection;
@@ -79,9 +80,11 @@ fn a_follower_that_is_locked_or_lacks_entries_fires() {
     let write_many = || (0..110).map(|_| put(leader, "key", "value")).max().unwrap();
     let lock = Connection::open(cluster.data(id).join(DATABASE)).unwrap();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+    // The node goes on applying until a flush has met the lock.
+    put(leader, "key", "value");
+    wait_for(address, "aspen_storage_locked", |it| it > 0.0);
     let last = f64::from(u32::try_from(write_many()).unwrap());
     wait_for(address, "aspen_raft_committed_index", |it| it >= last);
-    wait_for(address, "aspen_storage_locked", |it| it > 0.0);
     Recording::of(&[address])
         .idle(6)
         .assert_fired(&["AspenStorageLocked", "AspenApplyBehind"], "a write lock");
@@ -120,6 +123,7 @@ fn a_reader_that_holds_an_old_state_fires_until_it_ends() {
     // SQLite does not write a page again whose content stays.
     for letter in 'a'..='z' {
         put(address, "key", &letter.to_string().repeat(4_000_000));
+        flush(address);
     }
     wait_for(address, WAL, |it| it > 100e6);
     Recording::of(&[address])
