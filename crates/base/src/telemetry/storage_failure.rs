@@ -26,6 +26,8 @@ pub enum Operation {
     SnapshotRemoval,
     /// Removing old entries from the Raft log.
     Purge,
+    /// The last flush of the write buffer, at a stop.
+    Flush,
     /// A sync of one of SQLite's files, after which the process ends.
     Sync,
 }
@@ -46,6 +48,7 @@ impl Operation {
             Self::Comparison => "comparison",
             Self::SnapshotRemoval => "snapshot-removal",
             Self::Purge => "purge",
+            Self::Flush => "flush",
             Self::Sync => "sync",
         }
     }
@@ -103,6 +106,12 @@ pub fn report(operation: Operation, path: &Path, reason: &dyn Display) {
             "aspen::raft::storage",
             "The Raft log could not be purged at {path}: {reason}"
         ),
+        Operation::Flush => emit!(
+            WARN,
+            "aspen::store::sqlite",
+            "This stop is not clean: the last flush to {path} failed. The latest writes are only in the \
+             Raft log, and the next start applies them: {reason}"
+        ),
         Operation::Sync => emit!(
             ERROR,
             "aspen::store::sqlite",
@@ -123,7 +132,7 @@ mod tests {
     const READS: &str = "aspen::raft::router";
     /// Each operation with its name, level and target.
     #[rustfmt::skip]
-    const ALL: [(Operation, &str, &str, &str); 13] = [
+    const ALL: [(Operation, &str, &str, &str); 14] = [
         (Operation::Read, "read", "ERROR", READS),
         (Operation::Scrub, "scrub", "ERROR", READS),
         (Operation::Compaction, "compaction", "ERROR", READS),
@@ -136,6 +145,7 @@ mod tests {
         (Operation::Comparison, "comparison", "ERROR", "aspen::raft::corruption"),
         (Operation::SnapshotRemoval, "snapshot-removal", "WARN", "aspen::raft::snapshot"),
         (Operation::Purge, "purge", "ERROR", "aspen::raft::storage"),
+        (Operation::Flush, "flush", "WARN", "aspen::store::sqlite"),
         (Operation::Sync, "sync", "ERROR", "aspen::store::sqlite"),
     ];
 

@@ -406,12 +406,7 @@ impl backend::StorageBackend for SqliteBackend {
         // Set first, so that the flush does not wait for a check of all rows.
         self.database.stop.store(true, Ordering::Relaxed);
         if let Err(error) = self.database.flush() {
-            tracing::warn!(
-                target: "aspen::store::sqlite",
-                "This stop is not clean. The latest writes are only in the Raft log, and the next \
-                 start applies them: {}",
-                Chain(&error)
-            );
+            storage_failure::report(Operation::Flush, &self.database.path, &Chain(&error));
         }
         let thread = self.checkpoint_thread.lock().take();
         self.database.close_and_join(thread)
